@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use lock_core::{
     Error, ErrorKind, FencingToken, Result,
-    backend::{AcquireReply, Claim, Effect},
+    backend::{AcquireReply, Claim, Effect, Released, restart_timeout},
 };
 use tokio::time;
 
@@ -48,6 +48,33 @@ impl PostgresStore {
         let is_known_table = self.server.table().begin_acquire();
         let (token, table) = self.grants.submit(self.claim_args(claim)).await?.row.unwrap_or_default();
         Ok(token.filter(|_| is_known_table(table)).map(|token| FencingToken::new(token.cast_unsigned())))
+    }
+
+    /// Pipelines the release of `holder` and a request for `next`. It only costs time if they run in the other order.
+    pub(super) async fn release_and_acquire(
+        &self,
+        holder: &Claim,
+        next: &Claim,
+        report: impl FnOnce(Result<Released>),
+    ) -> Result<AcquireReply> {
+        let release = async {
+            let released = self.release_claim(holder).await;
+            let was_holder = matches!(released, Ok(Released::Freed)) && !holder.may_be_delayed();
+            report(released);
+            was_holder
+        };
+        // A claim that has sent no request is not in the queue.
+        if next.begun() == next.started() {
+            return tokio::join!(biased; release, self.acquire_claim(next)).1;
+        }
+        // The release normally grants the key to a queued claim, and an acquire would wait for the disk again. If
+        // `holder` had the key until now, the lease of that grant has started after this call.
+        if let (true, Ok(Some(token))) = tokio::join!(biased; release, self.read_grant(next)) {
+            self.exclusive.queue.inbox.forget(&self.prefix.name(next.key()), next.owner());
+            return Ok(AcquireReply::Granted { token, ttl: next.ttl() });
+        }
+        restart_timeout();
+        self.acquire_claim(next).await
     }
 
     /// Acquires the key for a claim that waits, or else queues the claim.

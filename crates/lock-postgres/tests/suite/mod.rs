@@ -42,7 +42,7 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     const CAPABILITIES: Capabilities = PostgresLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
     const HAS_NOTIFICATIONS: bool = !POOLED;
-    const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([2, 2]) };
+    const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([2, 1]) };
     const RESERVATION: Option<Duration> = Some(Duration::from_millis(500));
 
     async fn start() -> Result<Self> {
