@@ -42,7 +42,7 @@ PERFORM pg_advisory_xact_lock(hashtextextended('', @seed));
 --
 -- A claim is one attempt of a client to acquire a key, and has a unique owner id. In the row of a key, `token` is the
 -- fencing token, `owner` is the claim that holds the key, `until` is when its lease expires or was released, and `ttl`
--- is the length of that lease in ms. `told` is the waiter that was notified last, `undone` has the owner ids of
+-- is the length of that lease in ms. `told` is the waiter with a reservation, `undone` has the owner ids of
 -- cancelled claims, and `record` is the run history.
 --
 -- The queue of a key is the column `waiters` of its row, in order of arrival. An entry has 63 characters, because

@@ -112,10 +112,11 @@ BEGIN
         may_grant := channel IN (SELECT pg_listening_channels());
       END IF;
       IF may_grant THEN
+        -- `told` follows the queue in the row. While it stays the same, the WAL omits the rest of the queue.
         UPDATE @schema.lock_lease AS held
         SET owner = @owner_of(waiter), ttl = waiter_ttl, until = clock_timestamp() + waiter_ttl * interval '1 ms',
           token = greatest(held.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint),
-          told = waiter, waiters = queue[2:]
+          told = NULL, waiters = queue[2:]
         WHERE held.name = (SELECT name FROM @schema.lock_lease WHERE name = names[claim] FOR UPDATE SKIP LOCKED)
         RETURNING held.token INTO granted;
         IF FOUND THEN
