@@ -67,6 +67,11 @@ impl ReleaseListener for NoNotifications {
         Ok(())
     }
 
+    /// There is no notification to miss, so a queued claim needn't repeat its request before its first delay.
+    fn has_listened(&self) -> bool {
+        true
+    }
+
     async fn released(&mut self) {
         future::pending().await
     }
@@ -333,6 +338,8 @@ impl<S: LeaseStore> fmt::Debug for Acquirer<'_, S> {
 
 /// Adds a little jitter to `delay`, so that the lease has also expired on the server and waiters don't poll together.
 fn with_jitter(delay: Duration) -> Duration {
-    let max_jitter = Duration::from_millis(2) + delay.mul_f64(0.05).min(Duration::from_millis(100));
+    // A short delay is that of a waiter whose turn is near, and the key stays idle for whatever is added to it.
+    let max_jitter =
+        (delay / 8).min(Duration::from_millis(2)) + delay.mul_f64(0.05).min(Duration::from_millis(100));
     delay.saturating_add(max_jitter.mul_f64(rand::rng().random_range(0.5..=1.0)))
 }
