@@ -24,6 +24,7 @@ impl Connection {
             let mut results = self.conn.query_iter(on_primary(sql)).await?;
             loop {
                 response.has_changed |= results.affected_rows() > 0;
+                response.insert_id = response.insert_id.or(results.last_insert_id());
                 if results.is_empty() {
                     // `is_empty` is also true if a later statement has failed. Only this call reports that.
                     return results.drop_result().await;
@@ -46,6 +47,8 @@ pub(crate) struct Response {
     pub(super) rows: Vec<Row>,
     /// Whether any statement has changed a row.
     pub(crate) has_changed: bool,
+    /// The first value that a statement has passed to `LAST_INSERT_ID`, unless that is 0.
+    pub(super) insert_id: Option<u64>,
 }
 
 impl Response {

@@ -27,9 +27,10 @@ use crate::{
     config::Target,
     error::{Cause, Failure, after},
     protocol::{
-        request::{Request, to_sql},
+        request::{Action, Request, to_sql},
         row::Row,
         session::CONFIRM_WRITE,
+        shortcut,
     },
 };
 
@@ -197,5 +198,20 @@ impl Client {
 }
 
 async fn send_all(pool: &Arc<Pool>, requests: &[Request], identity: &str) -> Result<Vec<Row>, Failure> {
-    Ok(pool.send(to_sql(requests, identity), Priority::Normal).await?.rows()?)
+    let mut effect = Effect::None;
+    if let [request] = requests
+        && let Some(sql) = shortcut::to_sql(request, identity)
+    {
+        let Response { has_changed, insert_id, .. } = pool.send(sql, Priority::Normal).await?;
+        match (has_changed, request.action, insert_id) {
+            (true, Action::Release, _) => return Ok(vec![Row::held(request.id, request.owner, 0)]),
+            (true, _, Some(token @ 1..)) => return Ok(vec![Row::held(request.id, request.owner, token)]),
+            // The server counts unchanged rows too, or a proxy has dropped the token. The ordinary acquire finds out.
+            (true, ..) => effect = Effect::Possible,
+            (false, ..) => {}
+        }
+        restart_timeout();
+    }
+    let response = pool.send(to_sql(requests, identity), Priority::Normal).await;
+    Ok(response.map_err(|Failure { error, cause }| Failure { error: after(effect, error), cause })?.rows()?)
 }

@@ -8,5 +8,6 @@ pub(crate) mod held;
 pub(crate) mod request;
 pub(crate) mod row;
 pub(crate) mod session;
+pub(crate) mod shortcut;
 pub(crate) mod sql;
 pub(crate) mod sweep;

@@ -31,6 +31,8 @@ pub(crate) enum Action {
         stamp: u64,
         ttl: Duration,
         waits: bool,
+        /// Whether the claim has sent no other acquire, so that there is no barrier to raise.
+        is_first: bool,
     },
     /// Raises the barrier, leaves the queue, and frees the key if the claim holds it.
     Undo {
@@ -51,7 +53,7 @@ pub(crate) fn to_sql(requests: &[Request], client: &str) -> String {
         // These rows of values have the columns that `acquire` and `undo` list.
         match action {
             Action::Read => {}
-            Action::Acquire { barrier, stamp, ttl, waits } => acquires.push(format!(
+            Action::Acquire { barrier, stamp, ttl, waits, .. } => acquires.push(format!(
                 "({id},{name},'{owner}',{barrier},{NOW},token+{},{stamp},{waits},{client})",
                 ttl.as_micros()
             )),

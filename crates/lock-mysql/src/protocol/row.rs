@@ -57,6 +57,11 @@ impl Row {
         )
     }
 
+    /// Returns a row for which [`is_held_by`](Self::is_held_by) is true, in place of a read.
+    pub(crate) fn held(id: Id, owner: OwnerId, token: u64) -> Self {
+        Self { id: id.0.into(), owner: owner.to_string(), token, expires: 1, ..Self::default() }
+    }
+
     pub(crate) fn find(rows: &[Self], id: Id) -> Self {
         rows.iter().find(|row| row.id == id.0).cloned().unwrap_or_default()
     }

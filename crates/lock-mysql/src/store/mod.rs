@@ -105,7 +105,9 @@ impl MysqlStore {
         let (mut stamp, mut effect) = (self.stamp_above(0), Effect::None);
         loop {
             let barrier = claim.store_state().swap(stamp, Relaxed);
-            let action = Action::Acquire { barrier, stamp, ttl: claim.ttl(), waits: joins_queue(claim) };
+            let is_first = barrier == 0 && effect == Effect::None && claim.begun() == claim.started();
+            let action =
+                Action::Acquire { barrier, stamp, ttl: claim.ttl(), waits: joins_queue(claim), is_first };
             let reply = self.send(claim, action).await;
             let Reply { value: row, earlier } = reply.map_err(|error| after(effect, error))?;
             if earlier == Effect::None {

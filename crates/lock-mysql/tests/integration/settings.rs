@@ -15,6 +15,9 @@ async fn clients_with_different_defaults_share_their_locks() -> Result<()> {
     let east = connect_with_ttl(&format!("{url}?client_found_rows=true"), TTL.get()).await?;
     assert_handoff(&west, &east, KEY).await;
     assert_handoff(&east, &west, KEY).await;
+    let _guard = west.lock("held").await?;
+    let waited = east.try_lock_for("held", Duration::from_millis(100)).await?;
+    ensure!(waited.is_none(), "a row that was found but not changed is not a grant");
     assert_held_for(&hold_many(&east, 10).await?, TTL.get()).await;
     Ok(())
 }
