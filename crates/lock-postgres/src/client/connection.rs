@@ -182,7 +182,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Starts to prepare `sql`, if this is the first call. A task does that, so that no request has to wait for it.
+    /// Starts to prepare `sql` on its second use. A task does that, so that no request has to wait for it.
     pub(crate) fn start_preparing(self: &Arc<Self>, sql: &Arc<str>, params: &[Param]) {
         if self.prepared.as_ref().is_some_and(|prepared| prepared.choose(sql)) {
             let types: Vec<Type> = self.typed(sql, params).into_iter().map(|(_, ty)| ty).collect();

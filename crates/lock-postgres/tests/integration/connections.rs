@@ -224,7 +224,9 @@ async fn a_request_never_runs_the_statement_of_another_client() -> Result<()> {
                 // The second is that of the extra connection for releases.
                 soon("two statements", run_load_until(&locks, || Ok(names()?.lines().count() >= 2))).await?;
             } else {
-                locks.lock(KEY).await?.release().await?;
+                for _ in 0..2 {
+                    locks.lock(KEY).await?.release().await?;
+                }
                 becomes("the prepared statements", 1, || Ok(names()?.lines().count())).await;
             }
             let guard = locks.lock(KEY).await?;
