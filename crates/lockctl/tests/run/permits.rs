@@ -158,7 +158,7 @@ fn drain_that_loses_its_gate_releases_its_slots() -> Result<()> {
     let fixture = RedisFixture::new("drain-lost")?;
     let key: &str = &fixture.key;
     let _job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
-    let ttl = format!("{}ms", test_cluster::Scaled::from_secs(3).get().as_millis());
+    let ttl = format!("{}ms", test_cluster::Scaled::from_secs(5).get().as_millis());
     let drain = fixture.start("drain", &["hold", "--ttl", &ttl, "--slots", "2", "--drain", key])?;
     drain.wait_for_text("holding 1 of 2 slots")?;
     let gate =
