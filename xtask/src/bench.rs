@@ -16,12 +16,14 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 7] = ["local", "setnx", "redlock", "etcd", "zk", "postgres", "mysql"];
-const CASES: [&str; 15] = [
+const CASES: [&str; 17] = [
     "uncontended",
     "keys",
     "frozen",
     "handover",
     "work",
+    "long",
+    "cold",
     "fleet",
     "trips",
     "held",

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use crate::{
     agent::{Agent, AgentConfig, Task},
     clock,
-    load::Shape,
+    load::{self, Shape},
     locks,
     overhead::{ACQUIRE_METHODS, Testbed},
     plan::{Plan, Preset, Scenario},
@@ -39,12 +39,6 @@ const BATCH: u32 = 256;
 
 /// How long idle waiters are observed. This exceeds a third of the TTL, so every lease is renewed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(4);
-
-/// How long a task holds the lock in the `work` case.
-const WORK_TIME: Duration = Duration::from_millis(1);
-
-/// The additional warm-up for each locker in the `fleet` case, in which all of them subscribe and have a few turns.
-const WARM_UP_PER_LOCKER: Duration = Duration::from_millis(40);
 
 /// The `fleet` case runs in fewer rounds, because its warm-up takes so long.
 const MAX_FLEET_ROUNDS: usize = 3;
@@ -248,6 +242,9 @@ impl Bench<'_> {
                 add("writes", writes::measure(setup, lockers, plan.writes(), runtime));
             }
         }
+        if plan.includes(Case::Cold) && matches!(setup.backend, Backend::Postgres | Backend::Mysql) {
+            add("cold", testbed.cold_start(plan.rounds()));
+        }
         for method in ACQUIRE_METHODS.iter().filter(|_| plan.includes(Case::Contest)) {
             add("contest", testbed.contest(method, plan.contest()));
         }
@@ -304,8 +301,8 @@ impl Bench<'_> {
         }
         let count = if clients == Clients::Each { tasks } else { 1 };
         let contended = case.is_contended();
-        let hold = (case == Case::Work).then_some(WORK_TIME);
-        let slice = if matches!(case, Case::Work | Case::Fleet) {
+        let hold = case.hold();
+        let slice = if hold.is_some() || case == Case::Fleet {
             self.plan.contest()
         } else {
             self.plan.slice(contended)
@@ -315,8 +312,8 @@ impl Bench<'_> {
         let batch = if self.setup.backend == Backend::Local && !contended { BATCH } else { 1 };
         // Use a fresh key, so that whatever cancelled waiters leave behind doesn't block the next subject.
         let first_key = if contended { clock::now() as usize } else { 0 };
-        let extra_warm_up =
-            if case == Case::Fleet { WARM_UP_PER_LOCKER * tasks as u32 } else { Duration::ZERO };
+        let needs_warm_up = case == Case::Fleet || self.setup.backend == Backend::Postgres && count > 1;
+        let extra_warm_up = if needs_warm_up { load::warm_up_time(count) } else { Duration::ZERO };
         let shape = Shape { tasks, contended, hold, batch, first_key, extra_warm_up };
         let connected = runtime.block_on((subject.connect)(Concurrency { clients: count, tasks }))?;
         // Our scripts call SET internally, whereas these subjects send it as a request.
@@ -340,6 +337,10 @@ impl Bench<'_> {
         let config = AgentConfig { setup: self.setup, urls, ttl: TTL, task: Task::Contend };
         let started = (0..count).map(|_| Ok(Agent::start(&config)?.0));
         let mut agents = started.collect::<Result<Vec<_>>>()?;
+        if self.setup.backend == Backend::Postgres {
+            agents.iter_mut().try_for_each(|agent| agent.start_run(load::warm_up_time(count)))?;
+            agents.iter_mut().try_for_each(|agent| agent.finish_run().map(drop))?;
+        }
         let before = self.servers.requests(false)?;
         agents.iter_mut().try_for_each(|agent| agent.start_run(self.plan.slice(true)))?;
         let records =

@@ -107,6 +107,11 @@ pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, duration:
     Ok(Record { timings, start, end, cpu, batch: shape.batch, contended: shape.contended })
 }
 
+/// Returns the warm-up in which this many new lockers all subscribe and have a few turns.
+pub(crate) fn warm_up_time(lockers: usize) -> Duration {
+    Duration::from_millis(40) * lockers as u32
+}
+
 fn until(instant: u64) -> Duration {
     Duration::from_nanos(instant.saturating_sub(clock::now()))
 }

@@ -13,6 +13,7 @@ mod agent;
 mod bench;
 mod choose;
 mod clock;
+mod cold;
 mod docs;
 mod goals;
 mod load;

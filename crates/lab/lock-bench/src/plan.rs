@@ -76,7 +76,7 @@ const DELAY: Duration = Duration::from_millis(1);
 /// The number of contenders that is also measured with the [`DELAY`].
 const DELAYED_CONTENDERS: usize = 16;
 
-/// The number of tasks in the `work` case.
+/// The number of tasks in the `work` and `long` cases.
 const WORKERS: usize = 16;
 
 impl Scenario {
@@ -95,6 +95,10 @@ impl Scenario {
 
     pub(crate) fn work(clients: Clients) -> Self {
         Self { clients, ..Self::with_shared_client(Case::Work, WORKERS) }
+    }
+
+    pub(crate) fn long_work() -> Self {
+        Self { case: Case::Long, ..Self::work(Clients::Each) }
     }
 
     pub(crate) fn fleets() -> [Self; 4] {
@@ -117,12 +121,14 @@ impl Plan {
     /// Returns the plan that measures the figures of the documentation.
     pub(crate) fn for_docs() -> Self {
         use Case::{
-            Failover, Fleet, Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work, Writes,
+            Cold, Failover, Fleet, Handover, Held, Idle, Keys, Long, Permits, Readers, Recovery, Trips, Work,
+            Writes,
         };
         Self {
             backend: Vec::new(),
             case: vec![
-                Keys, Handover, Work, Fleet, Trips, Held, Idle, Recovery, Permits, Readers, Writes, Failover,
+                Keys, Handover, Work, Long, Cold, Fleet, Trips, Held, Idle, Recovery, Permits, Readers,
+                Writes, Failover,
             ],
             preset: Preset::Docs,
             rounds: Some(5),
@@ -171,7 +177,7 @@ impl Plan {
         if contended { self.duration(300, 400) } else { self.duration(300, 1000) }
     }
 
-    /// How long each measurement of the `contest`, `fleet`, `readers` and `work` cases takes.
+    /// How long each measurement of the `contest`, `fleet`, `long`, `readers` and `work` cases takes.
     pub(crate) fn contest(&self) -> Duration {
         if self.preset == Preset::Docs { Duration::from_millis(1500) } else { self.duration(500, 2000) }
     }
@@ -233,6 +239,9 @@ impl Plan {
             if setup.backend != Backend::Local {
                 scenarios.push(Scenario::work(Clients::Each));
             }
+        }
+        if self.includes(Case::Long) && setup.backend != Backend::Local {
+            scenarios.push(Scenario::long_work());
         }
         if self.includes(Case::Fleet) && setup.backend != Backend::Local {
             let max_lockers: usize = self.quick_or_full(MAX_QUICK_FLEET, usize::MAX);

@@ -1,6 +1,6 @@
 //! The results of a benchmark, from which both the JSON report and the tables are generated.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -89,6 +89,10 @@ pub(crate) enum Case {
     Handover,
     /// 16 tasks compete for one key, and each holds it for 1 ms
     Work,
+    /// 16 lockers compete for one key, and each holds it for 10 ms
+    Long,
+    /// 64 new lockers connect to PostgreSQL or MySQL, and each acquires one key once
+    Cold,
     /// 4 to 160 lockers compete for one key
     Fleet,
     /// The network round trips that one handoff takes, between lockers and within one
@@ -114,7 +118,16 @@ pub(crate) enum Case {
 impl Case {
     /// Returns whether the tasks repeatedly wait for the same key.
     pub(crate) fn is_contended(self) -> bool {
-        matches!(self, Self::Handover | Self::Work | Self::Fleet)
+        matches!(self, Self::Handover | Self::Work | Self::Long | Self::Fleet)
+    }
+
+    /// Returns how long a task holds the lock, unless it releases it immediately.
+    pub(crate) fn hold(self) -> Option<Duration> {
+        match self {
+            Self::Work => Some(Duration::from_millis(1)),
+            Self::Long => Some(Duration::from_millis(10)),
+            _ => None,
+        }
     }
 }
 

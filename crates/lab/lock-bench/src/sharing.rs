@@ -122,7 +122,7 @@ impl Testbed<'_> {
     ) -> Result<Usage> {
         let lockers: Vec<AnyLocker> =
             try_join_all((0..clients).map(|_| locks::ours(self.setup, self.urls, TTL))).await?;
-        let start = Instant::now() + duration / 4;
+        let start = Instant::now() + (duration / 4).max(load::warm_up_time(clients));
         let tasks: JoinSet<Result<(Duration, u32)>> = lockers
             .iter()
             .map(|locks| access.repeat(locks.clone(), hold.clone(), start..start + duration))

@@ -87,7 +87,12 @@ fn title(load: &Load) -> String {
         Case::Handover | Case::Fleet if *tasks > 1 => {
             format!("{setup}: {tasks} tasks competing for one key, {clients}{delay}")
         }
-        Case::Work => format!("{setup}: {tasks} tasks holding one key for 1 ms each, {clients}"),
+        Case::Work | Case::Long => {
+            format!(
+                "{setup}: {tasks} tasks holding one key for {:?} each, {clients}",
+                load.case.hold().unwrap_or_default()
+            )
+        }
         _ if *tasks == 1 => format!("{setup}: one task{delay}"),
         _ => format!("{setup}: {tasks} tasks on separate keys, {clients}{delay}"),
     }

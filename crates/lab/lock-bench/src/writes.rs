@@ -7,7 +7,7 @@ use test_cluster::{Mysql, Postgres};
 use tokio::runtime::Runtime;
 
 use crate::{
-    load::Shape,
+    load::{self, Shape},
     locks,
     results::Measurement,
     setup::{Backend, Servers, Setup},
@@ -48,7 +48,7 @@ pub(crate) fn measure(
         extra_warm_up: Duration::ZERO,
     };
     let run = |duration| runtime.block_on((connected.drive)(shape, duration));
-    run(duration / 4)?;
+    run(duration / 4 + load::warm_up_time(lockers))?;
     // No task is running while the counters are read, so they cover exactly the cycles of the second run.
     let before = counters(&servers)?;
     let cycles: usize = run(duration)?.timings.iter().map(Vec::len).sum();

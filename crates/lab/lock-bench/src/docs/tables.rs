@@ -7,6 +7,7 @@ use super::{
     page::Rows,
 };
 use crate::{
+    cold,
     locks::RECOMMENDED_REDIS,
     plan::Scenario,
     results::{Clients, Row},
@@ -49,7 +50,9 @@ pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
             [Role::BareProtocol, Role::ScriptsOnly].map(|role| ratios(figures, role, &separate)).concat()
         }
         "requests" => ours(figures, &BACKENDS, &[one, many, shared, each], |row| row.requests),
-        "waiting" => waiting(figures),
+        "waiting" => waiting(figures, Scenario::work(Clients::Each)),
+        "long holds" => waiting(figures, Scenario::long_work()),
+        "cold start" => metrics(figures, &cold::METRICS.map(|name| ("cold start", name))),
         "writes" => bytes_written(figures)?,
         "handoff" => metrics(
             figures,
@@ -144,8 +147,7 @@ fn redis_rate(figures: &Figures, deployment: &str, scenario: Scenario) -> Option
 }
 
 /// Compares the throughput, the waiting time and the fairness of tasks that hold a key for a while.
-fn waiting(figures: &Figures) -> Rows {
-    let scenario = Scenario::work(Clients::Each);
+fn waiting(figures: &Figures, scenario: Scenario) -> Rows {
     let mut rows = Rows::new();
     for backend in BACKENDS {
         for found in figures.libraries(backend, scenario) {

@@ -18,8 +18,9 @@ use crate::{
     subject::{Role, Subject},
 };
 
-const CREATE_TABLE: &str =
-    "CREATE TABLE IF NOT EXISTS floor (key text PRIMARY KEY, held bool) WITH (fillfactor = 50)";
+const CREATE_TABLES: &str = "\
+    CREATE TABLE IF NOT EXISTS floor (key text PRIMARY KEY, held bool) WITH (fillfactor = 50); \
+    CREATE TABLE IF NOT EXISTS tokens (key text PRIMARY KEY, token bigint) WITH (fillfactor = 50)";
 
 /// The acquire commits synchronously. The release doesn't need to wait for the disk.
 const BARE_PROTOCOL: [&str; 2] = [
@@ -30,6 +31,13 @@ const BARE_PROTOCOL: [&str; 2] = [
 const ADVISORY: [&str; 2] = [
     "SELECT pg_advisory_lock(hashtextextended($1, 0))",
     "SELECT pg_advisory_unlock(hashtextextended($1, 0))",
+];
+
+/// The least that a fair lock with a durable fencing token can do: an advisory lock, and one commit.
+const ADVISORY_WITH_TOKEN: [&str; 2] = [
+    "INSERT INTO tokens SELECT $1, 1 FROM pg_advisory_lock(hashtextextended($1, 0)) \
+     ON CONFLICT (key) DO UPDATE SET token = tokens.token + 1 RETURNING token",
+    ADVISORY[1],
 ];
 
 /// Each run gets a new pool, because the idle pools of all subjects together would exceed the server's connection
@@ -43,6 +51,7 @@ pub(super) fn subjects(url: &str) -> Vec<Subject> {
     vec![
         subject("two row updates", Role::BareProtocol, BARE_PROTOCOL),
         subject("pg_advisory_lock", Role::OtherLibrary, ADVISORY),
+        subject("pg_advisory_lock and a token", Role::OtherLibrary, ADVISORY_WITH_TOKEN),
         Subject::with_pool("sqlx, PgAdvisoryLock", Role::OtherLibrary, move |tasks| {
             SqlxLocks::open(url.clone(), tasks)
         }),
@@ -80,7 +89,7 @@ impl StatementPool {
     async fn connect(&self) -> Result<Connection> {
         let (client, connection) = tokio_postgres::connect(&self.url, NoTls).await?;
         tokio::spawn(connection);
-        client.batch_execute(CREATE_TABLE).await?;
+        client.batch_execute(CREATE_TABLES).await?;
         let [lock, unlock] = self.statements;
         let prepared = [client.prepare(lock).await?, client.prepare(unlock).await?];
         Ok((client, prepared))
