@@ -165,7 +165,8 @@ fn drain_that_loses_its_gate_releases_its_slots() -> Result<()> {
         fixture.json(&["ls", "--json"])?.into_iter().find(|holder| holder["key"] == *format!("{key}#drain"));
     let token = gate.expect("the drain holds its gate")["token"].to_string();
     fixture.assert_exit(0, ["break", "--token", &token, &format!("{key}#drain")])?;
-    ensure!(drain.assert_exit(79)?.contains("start the drain again"));
+    drain.assert_exit(79)?;
+    ensure!(fixture.read("drain").contains("start the drain again"));
     fixture.assert_exit(0, ["run", "-n", "--slots", "2", key, "true"]).map(drop)
 }
 
