@@ -1,15 +1,16 @@
 //! `also_locking` on two unlike backends. These fixtures are here because this crate depends on all of them.
 
-use std::{fs, process::ExitCode};
+use std::{fs, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_any::Address;
-use lock_conformance::{Data, Fixture, run};
+use lock_conformance::{Data, Fixture, eventually, run};
 use lock_core::{AnyLocker, Capabilities, Evict, Identity, Key, Options, Permit, Scope};
 use lock_etcd::EtcdLocker;
 use lock_file::FileLocker;
 use lock_setnx::SetnxLocker;
 use tempfile::TempDir;
+use test_cluster::scaled;
 
 use crate::{
     fixture::Sharded,
@@ -72,8 +73,11 @@ impl<A: Fixture, B: Fixture, const NAME: usize> Fixture for Pair<A, B, NAME> {
     }
 
     async fn lose(&self, key: &Key) -> Result<()> {
-        self.0.lose(key).await?;
-        self.1.lose(key).await
+        // The primary lock already keeps other clients out while its holder is still acquiring the secondary one.
+        eventually("the secondary lock", scaled(Duration::from_secs(5)), || self.1.lose(key)).await;
+        // The holder may have noticed that loss, and released the primary lock itself.
+        let _ = self.0.lose(key).await;
+        Ok(())
     }
 
     async fn pin(&self, key: &Key) -> Box<dyn Send> {
