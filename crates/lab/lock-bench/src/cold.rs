@@ -6,7 +6,13 @@ use anyhow::Result;
 use futures_util::future::{join_all, try_join_all};
 use lock_local::AnyLocker;
 
-use crate::{agent::SPARE_KEY, load, locks, overhead::Testbed, results::Measurement, setup::TTL};
+use crate::{
+    agent::SPARE_KEY,
+    load, locks,
+    overhead::Testbed,
+    results::{Measurement, Quartiles},
+    setup::TTL,
+};
 
 const LOCKERS: usize = 64;
 
@@ -27,8 +33,8 @@ impl Testbed<'_> {
             self.servers.await_disconnects();
         }
         let metrics = [0, 1, 2].map(|column| {
-            samples.sort_by(|a, b| a[column].total_cmp(&b[column]));
-            (METRICS[column], samples.get(rounds / 2).map(|sample| sample[column]))
+            let times: Vec<f64> = samples.iter().map(|sample| sample[column]).collect();
+            (METRICS[column], Quartiles::of(&times).map(|quartiles| quartiles.median))
         });
         Ok(self.measurement(format!("cold start of {LOCKERS} lockers on one key"), metrics))
     }
