@@ -117,6 +117,7 @@ async fn a_call_does_not_lose_to_a_cancelled_call(fx: &AnyFixture) {
             if has_completed {
                 break;
             }
+            assert!(polls < MANY_POLLS, "{call:?} on a free key must be done after {MANY_POLLS} polls");
         }
     }
 }
@@ -131,6 +132,7 @@ async fn a_call_does_not_lose_to_a_cancelled_release(fx: &AnyFixture) {
         if has_completed {
             break;
         }
+        assert!(polls < MANY_POLLS, "a release must be done after {MANY_POLLS} polls");
     }
 }
 
