@@ -94,7 +94,7 @@ impl Confirmer {
         let is_acquire = confirmation == Confirmation::Grant;
         if is_acquire
             && !self.expects_grants.load(Ordering::Relaxed)
-            && let Err(error) = self.confirm(confirmation, BootInstant::now(), &mut None).await?
+            && let (Err(error), _) = self.confirm(confirmation, BootInstant::now()).await?
         {
             return Ok(Err(Unconfirmed { error: error.without_effect(), pending: None }));
         }
@@ -104,19 +104,18 @@ impl Confirmer {
             return Ok(Ok(value));
         }
         restart_timeout();
-        let mut round = None;
-        let Err(error) = self.confirm(confirmation, sent, &mut round).await? else { return Ok(Ok(value)) };
+        let (Err(error), round) = self.confirm(confirmation, sent).await? else { return Ok(Ok(value)) };
         let pending = |round| Box::new(Pending { confirmer: Arc::clone(self), round, value });
         Ok(Err(Unconfirmed { error, pending: round.filter(|_| !is_acquire).map(pending) }))
     }
 
-    /// Confirms the responses that have arrived. Sets `first_round` to the first one that covers them.
+    /// Confirms the responses that have arrived. Also returns the first round that covers them.
     async fn confirm(
         self: &Arc<Self>,
         confirmation: Confirmation,
         sent: BootInstant,
-        first_round: &mut Option<Arc<Round>>,
-    ) -> RedisResult<Result<()>> {
+    ) -> RedisResult<(Result<()>, Option<Arc<Round>>)> {
+        let mut first_round = None;
         let is_grant = confirmation == Confirmation::Grant;
         let first_valid = self.next_round.load(Ordering::SeqCst);
         loop {
@@ -149,7 +148,7 @@ impl Confirmer {
             if is_grant {
                 self.expects_grants.store(result.is_ok(), Ordering::Relaxed);
             }
-            return Ok(result);
+            return Ok((result, first_round));
         }
     }
 

@@ -116,11 +116,12 @@ impl RoundSender {
         parse::<u64>("WAIT", wait)?;
         let (offsets, ages) = match listing.map(|listing| (listing, parse_transaction(transaction))) {
             None => {
-                self.sightings.lock().check_count(&after);
+                self.sightings.lock().check_count(&after, None);
                 (after, None)
             }
-            Some((Listing::Known, Ok((offsets, listed)))) if listed.len() != offsets.connections() => {
-                self.sightings.lock().list_all_next();
+            Some((Listing::Known, Ok((offsets, listed))))
+                if !self.sightings.lock().check_count(&offsets, Some(&listed)) =>
+            {
                 (offsets, None)
             }
             Some((_, Ok((offsets, listed)))) => {

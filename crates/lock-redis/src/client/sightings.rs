@@ -65,10 +65,6 @@ impl Sightings {
         Some((Listing::Known, command))
     }
 
-    pub(super) fn list_all_next(&mut self) {
-        self.complete_at = None;
-    }
-
     pub(super) fn stop_listing_by_id(&mut self) {
         self.rejects_ids = true;
     }
@@ -95,9 +91,14 @@ impl Sightings {
         self.complete_at = (has_majority && listed.len() == offsets.connections()).then(BootInstant::now);
     }
 
-    /// Makes the next round list all replicas, unless `ROLE` lists as many as are known.
-    pub(super) fn check_count(&mut self, offsets: &Offsets) {
-        self.complete_at.take_if(|_| offsets.connections() != self.by_id.len());
+    /// Makes the next round list all replicas, unless `ROLE` reports as many as this round has `listed`. A round that
+    /// has listed none is compared with the known ones. Returns whether the numbers agree.
+    pub(super) fn check_count(&mut self, offsets: &Offsets, listed: Option<&[Listed]>) -> bool {
+        let agrees = offsets.connections() == listed.map_or(self.by_id.len(), <[Listed]>::len);
+        if !agrees {
+            self.complete_at = None;
+        }
+        agrees
     }
 
     pub(super) fn age(&self, connection: &Listed) -> Duration {
