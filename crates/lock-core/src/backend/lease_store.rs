@@ -99,6 +99,8 @@ pub trait LeaseStore: Send + Sync + 'static {
     /// request timeout.
     const MAX_IN_FLIGHT: usize = 1024;
 
+    // Required methods.
+
     /// Returns the features and guarantees of this store.
     fn capabilities(&self) -> Capabilities;
 
@@ -112,17 +114,108 @@ pub trait LeaseStore: Send + Sync + 'static {
     /// [`Queued`]: AcquireReply::Queued
     fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send;
 
-    /// Returns the fencing token if a release has granted the key to `claim`, and the grant is as durable as that of an
-    /// acquire. This checks a [notification](crate::backend::ReleaseListener::take_grant), and needn't renew the lease.
-    ///
-    /// The default returns `None`, so the waiter sends its acquire again.
-    fn confirm_grant(&self, claim: &Claim) -> impl Future<Output = Result<Option<FencingToken>>> + Send {
-        let _ = claim;
-        async { Ok(None) }
-    }
-
     /// Resets the lease to its full TTL if `claim` still holds its key. This must never create a lock.
     fn renew(&self, claim: &Claim) -> impl Future<Output = Result<Renewal>> + Send;
+
+    /// Frees the key if `claim` holds it, and otherwise changes nothing.
+    fn release(&self, claim: &Claim) -> impl Future<Output = Result<Released>> + Send;
+
+    /// Cleans up `claim` on every server: frees its key, removes it from any queue, and prevents its delayed requests
+    /// from taking effect. The claim is never acquired again after this call.
+    ///
+    /// An acquire request that is still in flight can reach a server after the cleanup. The existing backends guard
+    /// against that by relying on the order of requests on one connection, by using a condition that a delayed request
+    /// no longer meets, or by storing a list of cleaned-up owner IDs on the server.
+    fn undo(&self, claim: &Claim) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns whether `claim` holds its key. The result must not be based on state from before the call.
+    fn verify(&self, claim: &Claim) -> impl Future<Output = Result<bool>> + Send;
+
+    // Optional features.
+
+    /// Returns the interface for listing and breaking locks. The default is `None`, which means that this is
+    /// unsupported.
+    fn inspect(&self) -> Option<&dyn Inspect> {
+        None
+    }
+
+    /// Stores `client_info`, a serialized [`Identity`](crate::Identity), for `lifetime`. `process` is the 12 hex digits
+    /// that all of this locker's owner IDs start with. This is only called for lockers that have a name.
+    ///
+    /// The default stores nothing. You can instead store the locker's [identity](crate::Options::identity) with each
+    /// lock, which is simpler but makes every acquire larger.
+    fn write_card(
+        &self,
+        process: &str,
+        client_info: &str,
+        lifetime: Duration,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (process, client_info, lifetime);
+        async { Ok(()) }
+    }
+
+    /// Atomically stores `text` as the key's run history if `claim` holds the key, and returns whether it does. The
+    /// text must persist after the lock is released.
+    ///
+    /// The default fails with [`Unsupported`](crate::ErrorKind::Unsupported).
+    fn write_record(&self, claim: &Claim, text: &str) -> impl Future<Output = Result<bool>> + Send {
+        let _ = (claim, text);
+        async { Err(no_records()) }
+    }
+
+    /// Returns the text that [`write_record`](Self::write_record) last stored for `key`. The key's holder must see the
+    /// writes of all earlier holders.
+    fn read_record(&self, key: &Key) -> impl Future<Output = Result<Option<String>>> + Send {
+        let _ = key;
+        async { Err(no_records()) }
+    }
+
+    /// Makes `to` the holder for its TTL, if the lock still has both the owner ID and the token of `from`. The key must
+    /// never be free in between, and its queue must not change.
+    ///
+    /// If `to` has a token, the lock is being detached, and keeps that token. Otherwise it is being resumed, and all
+    /// rules of [`acquire`](Self::acquire) and [`undo`](Self::undo) apply to `to`.
+    ///
+    /// Return [`Granted`](AcquireReply::Granted) if `to` holds the key, even if an earlier request made it the holder,
+    /// and otherwise [`Busy`](AcquireReply::Busy). A server that is no longer the primary must cause an error instead.
+    ///
+    /// This is only called if the store declares [`Capabilities::detach`], which also requires that it lists owner IDs
+    /// through [`inspect`](Self::inspect).
+    fn transfer(&self, from: &Claim, to: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send {
+        let _ = (from, to);
+        async { Err(no_detach()) }
+    }
+
+    /// Returns the queue that tells the callers of a semaphore which permit to try. The default is `None`, which means
+    /// that they try every permit. A store that has returned a queue must keep returning it.
+    ///
+    /// The caller applies the request timeout to `find` and `update`.
+    fn permit_queue(&self) -> Option<&dyn PermitQueue> {
+        None
+    }
+
+    /// See [`Backend::takeover_in`](crate::backend::Backend::takeover_in). The default is `None`.
+    fn takeover_in(&self, key: &Key) -> Option<Duration> {
+        let _ = key;
+        None
+    }
+
+    /// Returns whether the credentials can be replaced, in which case `lead` keeps retrying after an `Auth` error.
+    /// The default is `false`.
+    fn has_credential_provider(&self) -> bool {
+        false
+    }
+
+    /// Closes idle connections cleanly, for servers that would log an error if the process simply exited. The default
+    /// does nothing.
+    ///
+    /// This is called when a locker without guards is closed, possibly outside of a tokio runtime. It needs its own
+    /// timeout, and more requests can still follow.
+    fn disconnect(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    // Optimizations.
 
     /// Returns the maximum number of claims that one request can renew. The default is 1.
     fn renews_at_once(&self) -> usize {
@@ -141,23 +234,13 @@ pub trait LeaseStore: Send + Sync + 'static {
         async { join_all(claims.iter().map(|claim| self.renew(claim))).await }
     }
 
-    /// Frees the key if `claim` holds it, and otherwise changes nothing.
-    fn release(&self, claim: &Claim) -> impl Future<Output = Result<Released>> + Send;
-
-    /// Makes `to` the holder for its TTL, if the lock still has both the owner ID and the token of `from`. The key must
-    /// never be free in between, and its queue must not change.
+    /// Returns the fencing token if a release has granted the key to `claim`, and the grant is as durable as that of an
+    /// acquire. This checks a [notification](crate::backend::ReleaseListener::take_grant), and needn't renew the lease.
     ///
-    /// If `to` has a token, the lock is being detached, and keeps that token. Otherwise it is being resumed, and all
-    /// rules of [`acquire`](Self::acquire) and [`undo`](Self::undo) apply to `to`.
-    ///
-    /// Return [`Granted`](AcquireReply::Granted) if `to` holds the key, even if an earlier request made it the holder,
-    /// and otherwise [`Busy`](AcquireReply::Busy). A server that is no longer the primary must cause an error instead.
-    ///
-    /// This is only called if the store declares [`Capabilities::detach`], which also requires that it lists owner IDs
-    /// through [`inspect`](Self::inspect).
-    fn transfer(&self, from: &Claim, to: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send {
-        let _ = (from, to);
-        async { Err(no_detach()) }
+    /// The default returns `None`, so the waiter sends its acquire again.
+    fn confirm_grant(&self, claim: &Claim) -> impl Future<Output = Result<Option<FencingToken>>> + Send {
+        let _ = claim;
+        async { Ok(None) }
     }
 
     /// Returns whether to use [`hand_over`](Self::hand_over) for `key`. The default is `false`.
@@ -197,14 +280,6 @@ pub trait LeaseStore: Send + Sync + 'static {
         }
     }
 
-    /// Cleans up `claim` on every server: frees its key, removes it from any queue, and prevents its delayed requests
-    /// from taking effect. The claim is never acquired again after this call.
-    ///
-    /// An acquire request that is still in flight can reach a server after the cleanup. The existing backends guard
-    /// against that by relying on the order of requests on one connection, by using a condition that a delayed request
-    /// no longer meets, or by storing a list of cleaned-up owner IDs on the server.
-    fn undo(&self, claim: &Claim) -> impl Future<Output = Result<()>> + Send;
-
     /// Like [`undo`](Self::undo), which the default calls, but can call `on_free` as soon as `claim` no longer blocks
     /// its key. Implement this if a cleanup also waits for servers that an acquire doesn't need. A rejected
     /// [`try_lock`](crate::Locker::try_lock) of the same locker then doesn't have to wait for them.
@@ -215,75 +290,6 @@ pub trait LeaseStore: Send + Sync + 'static {
     ) -> impl Future<Output = Result<()>> + Send {
         let _ = on_free;
         self.undo(claim)
-    }
-
-    /// Returns whether `claim` holds its key. The result must not be based on state from before the call.
-    fn verify(&self, claim: &Claim) -> impl Future<Output = Result<bool>> + Send;
-
-    /// Atomically stores `text` as the key's run history if `claim` holds the key, and returns whether it does. The
-    /// text must persist after the lock is released.
-    ///
-    /// The default fails with [`Unsupported`](crate::ErrorKind::Unsupported).
-    fn write_record(&self, claim: &Claim, text: &str) -> impl Future<Output = Result<bool>> + Send {
-        let _ = (claim, text);
-        async { Err(no_records()) }
-    }
-
-    /// Returns the text that [`write_record`](Self::write_record) last stored for `key`. The key's holder must see the
-    /// writes of all earlier holders.
-    fn read_record(&self, key: &Key) -> impl Future<Output = Result<Option<String>>> + Send {
-        let _ = key;
-        async { Err(no_records()) }
-    }
-
-    /// Stores `client_info`, a serialized [`Identity`](crate::Identity), for `lifetime`. `process` is the 12 hex digits
-    /// that all of this locker's owner IDs start with. This is only called for lockers that have a name.
-    ///
-    /// The default stores nothing. You can instead store the locker's [identity](crate::Options::identity) with each
-    /// lock, which is simpler but makes every acquire larger.
-    fn write_card(
-        &self,
-        process: &str,
-        client_info: &str,
-        lifetime: Duration,
-    ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (process, client_info, lifetime);
-        async { Ok(()) }
-    }
-
-    /// See [`Backend::takeover_in`](crate::backend::Backend::takeover_in). The default is `None`.
-    fn takeover_in(&self, key: &Key) -> Option<Duration> {
-        let _ = key;
-        None
-    }
-
-    /// Returns whether the credentials can be replaced, in which case `lead` keeps retrying after an `Auth` error.
-    /// The default is `false`.
-    fn has_credential_provider(&self) -> bool {
-        false
-    }
-
-    /// Returns the interface for listing and breaking locks. The default is `None`, which means that this is
-    /// unsupported.
-    fn inspect(&self) -> Option<&dyn Inspect> {
-        None
-    }
-
-    /// Returns the queue that tells the callers of a semaphore which permit to try. The default is `None`, which means
-    /// that they try every permit. A store that has returned a queue must keep returning it.
-    ///
-    /// The caller applies the request timeout to `find` and `update`.
-    fn permit_queue(&self) -> Option<&dyn PermitQueue> {
-        None
-    }
-
-    /// Closes idle connections cleanly, for servers that would log an error if the process simply exited. The default
-    /// does nothing.
-    ///
-    /// This is called when a locker without guards is closed, possibly outside of a tokio runtime. It needs its own
-    /// timeout, and more requests can still follow.
-    fn disconnect(&self) -> impl Future<Output = ()> + Send {
-        async {}
     }
 }
 
