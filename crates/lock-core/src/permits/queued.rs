@@ -6,7 +6,7 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use futures_util::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, future::OptionFuture, stream::FuturesUnordered};
 use tokio::time::{self, Instant};
 
 use crate::{
@@ -74,26 +74,19 @@ pub(super) async fn serve(
     tickets: &mut Tickets,
 ) -> Result<()> {
     let has_secondary = backend.capabilities().secondary;
-    let attempt = |offer: PermitOffer, delay: Duration| async move {
-        if !delay.is_zero() {
-            time::sleep(delay).await;
-        }
-        if has_secondary {
-            // The key is acquired in `key_waits`.
-            return (offer, Ok(None));
-        }
-        (offer, try_offered(backend, semaphore.key(offer.index), contender).await)
-    };
+    // Without a secondary lock, each offer that is accepted becomes one of `attempts`. With one, it becomes one of
+    // `refusals`, and usually one of `key_waits` too.
     let mut attempts = FuturesUnordered::new();
-    let wait_for_key =
-        |offer: PermitOffer| async move { (offer, backend.lock(semaphore.key(offer.index)).await) };
+    let mut refusals = FuturesUnordered::new();
     let mut key_waits = FuturesUnordered::new();
     let mut awaited_indexes: HashSet<usize> = HashSet::new();
+    let refuse = |offer: PermitOffer, delay: Duration| sleep_unless_zero(delay).map(move |()| offer);
     let mut next_offers: BoxFuture<'_, Result<Vec<PermitOffer>>> = waiter.offers();
     let mut update: Option<Update<'_>> = None;
     contender.report_arrivals();
     loop {
         tickets.resize(contender.waiting().min(semaphore.count()).min(MAX_TICKETS));
+        // Only one update is in flight, so that the server sees the states of a ticket in order.
         if update.is_none() {
             if let Some(sent) = tickets.start_update() {
                 update = Some(Box::pin(async move { (waiter.update(&sent).await, sent) }));
@@ -101,67 +94,115 @@ pub(super) async fn serve(
                 return Ok(());
             }
         }
-        let offers: Vec<PermitOffer> = tokio::select! {
+        let event = tokio::select! {
+            // Results come first, because a permit that was acquired must not wait behind new offers.
             biased;
-            Some((offer, result)) = key_waits.next() => {
-                let guard: LockGuard = result?;
+            Some(event) = key_waits.next() => event?,
+            Some(event) = attempts.next() => event?,
+            Some(offer) = refusals.next() => Event::Refused(offer),
+            Some((offers, sent)) = OptionFuture::from(update.as_mut()) => Event::Updated { sent, offers: offers? },
+            offers = &mut next_offers => Event::Notified(offers?),
+            () = contender.changed() => Event::CallersChanged,
+        };
+        let offers: Vec<PermitOffer> = match event {
+            Event::Acquired(offer, guard) => {
                 tickets.finish_attempt(offer, true);
                 awaited_indexes.remove(&offer.index);
                 contender.offer(guard).await;
                 continue;
             }
-            Some((offer, result)) = attempts.next() => {
-                let guard: Option<LockGuard> = result?;
-                tickets.finish_attempt(offer, guard.is_some());
-                if let Some(guard) = guard {
-                    contender.offer(guard).await;
-                }
+            Event::Refused(offer) => {
+                tickets.finish_attempt(offer, false);
                 continue;
             }
-            Some((offers, sent)) = OptionFuture::from(update.as_mut()) => {
+            Event::Updated { sent, offers } => {
                 update = None;
-                let offers = offers?;
                 tickets.finish_update(&sent);
                 offers
             }
-            offers = &mut next_offers => {
-                let offers = offers?;
+            Event::Notified(offers) => {
                 next_offers = waiter.offers();
+                // A notification without offers asks the waiter to check the queue itself.
                 tickets.needs_update |= offers.is_empty();
                 offers
             }
-            () = contender.changed() => continue,
+            Event::CallersChanged => continue,
         };
+        // A client that passes a larger count can cause an offer of a permit that this one must not use.
         for offer in offers.into_iter().filter(|offer| offer.index < semaphore.count()) {
-            // A slow server repeats an offer until it receives the refusal, which accepting it would postpone forever.
-            let is_refused = |entry: &mut Entry| entry.ticket.state == TicketState::Refused(offer.index);
-            if awaited_indexes.contains(&offer.index) && tickets.get(offer.ticket).is_some_and(is_refused) {
-                continue;
+            let key = || semaphore.key(offer.index);
+            match tickets.plan(offer, has_secondary, awaited_indexes.contains(&offer.index)) {
+                Plan::Ignore => {}
+                Plan::Try { after } => attempts.push(try_offered(backend, key(), offer, after, contender)),
+                Plan::WaitForKey { refuse_after } => {
+                    awaited_indexes.insert(offer.index);
+                    key_waits.push(backend.lock(key()).map_ok(move |guard| Event::Acquired(offer, guard)));
+                    refusals.push(refuse(offer, refuse_after));
+                }
+                Plan::Refuse { after } => refusals.push(refuse(offer, after)),
             }
-            let Some(entry) = tickets.start_attempt(offer) else { continue };
-            let delay = if has_secondary && awaited_indexes.insert(offer.index) {
-                key_waits.push(wait_for_key(offer));
-                entry.failed_indexes[0].map_or(FIRST_OFFER_TIMEOUT, |_| Duration::ZERO)
-            } else if has_secondary || entry.failed_indexes == [Some(offer.index); 2] {
-                RETRY_DELAY
-            } else {
-                Duration::ZERO
-            };
-            attempts.push(attempt(offer, delay));
         }
     }
 }
 
-/// Tries to lock a permit that was offered. Retries failed requests while any caller is waiting.
-async fn try_offered(backend: &impl Backend, key: Key, contender: &Contender) -> Result<Option<LockGuard>> {
+/// What wakes [`serve`].
+enum Event {
+    /// The permit that was offered has been locked.
+    Acquired(PermitOffer, LockGuard),
+    /// The permit that was offered is still held, so the ticket needs another offer.
+    Refused(PermitOffer),
+    /// The server has responded to the tickets that were `sent`.
+    Updated {
+        sent: Vec<Ticket>,
+        offers: Vec<PermitOffer>,
+    },
+    Notified(Vec<PermitOffer>),
+    /// A caller has arrived or left.
+    CallersChanged,
+}
+
+/// What to do with an offer.
+enum Plan {
+    Ignore,
+    /// Try to lock the permit without waiting for it.
+    Try {
+        after: Duration,
+    },
+    /// Wait for the permit, whose secondary lock an old client may hold. If that takes long, also ask for another one.
+    WaitForKey {
+        refuse_after: Duration,
+    },
+    /// Ask for another permit, because this locker is already waiting for this one.
+    Refuse {
+        after: Duration,
+    },
+}
+
+/// A timer of zero would still wait for the next tick.
+async fn sleep_unless_zero(delay: Duration) {
+    if !delay.is_zero() {
+        time::sleep(delay).await;
+    }
+}
+
+/// Tries to lock the `key` of `offer`, after `delay`. Retries failed requests while any caller is waiting.
+async fn try_offered(
+    backend: &impl Backend,
+    key: Key,
+    offer: PermitOffer,
+    delay: Duration,
+    contender: &Contender,
+) -> Result<Event> {
+    sleep_unless_zero(delay).await;
     let mut retries = backend.retry_policy().retries();
     loop {
         match backend.try_lock(key.clone()).await {
-            Ok(guard) => return Ok(guard),
+            Ok(Some(guard)) => return Ok(Event::Acquired(offer, guard)),
+            Ok(None) => return Ok(Event::Refused(offer)),
             Err(error) => retries.pause(error).await?,
         }
         if contender.waiting() == 0 {
-            return Ok(None);
+            return Ok(Event::Refused(offer));
         }
     }
 }
@@ -232,17 +273,35 @@ impl Tickets {
         });
     }
 
-    /// Accepts `offer` if its ticket needs one, and returns that ticket.
-    fn start_attempt(&mut self, offer: PermitOffer) -> Option<Entry> {
+    /// Decides what to do with `offer`, and marks its ticket as trying unless the offer is ignored. `is_awaited` says
+    /// whether this locker is already waiting for the permit's key.
+    fn plan(&mut self, offer: PermitOffer, has_secondary: bool, is_awaited: bool) -> Plan {
         let Some(entry) = self.get(offer.ticket) else {
             // A delayed request may have queued the ticket again. Cancelling it passes the permit on.
             self.push(Ticket { id: offer.ticket, state: TicketState::Cancelled });
-            return None;
+            return Plan::Ignore;
         };
-        entry.needs_offer().then(|| {
-            entry.ticket.state = TicketState::Trying(offer.index);
-            *entry
-        })
+        if !entry.needs_offer() {
+            return Plan::Ignore;
+        }
+        // A slow server repeats an offer until it receives the refusal, which accepting it would postpone forever.
+        if is_awaited && entry.ticket.state == TicketState::Refused(offer.index) {
+            return Plan::Ignore;
+        }
+        entry.ticket.state = TicketState::Trying(offer.index);
+        if is_awaited {
+            Plan::Refuse { after: RETRY_DELAY }
+        } else if has_secondary {
+            // The first offer is usually free. After one that wasn't, old clients probably hold more of them.
+            let is_first_offer = entry.failed_indexes[0].is_none();
+            Plan::WaitForKey {
+                refuse_after: if is_first_offer { FIRST_OFFER_TIMEOUT } else { Duration::ZERO },
+            }
+        } else if entry.failed_indexes == [Some(offer.index); 2] {
+            Plan::Try { after: RETRY_DELAY }
+        } else {
+            Plan::Try { after: Duration::ZERO }
+        }
     }
 
     fn finish_attempt(&mut self, offer: PermitOffer, is_granted: bool) {
