@@ -50,8 +50,8 @@ pub trait WaitingStore: LeaseStore {
         NoNotifications
     }
 
-    /// Acquires the key of `acquirer`, waiting while another claim holds it. Implement [`listener`](Self::listener)
-    /// instead; only stores that predate it override this method.
+    /// Acquires the key of `acquirer`, waiting while another claim holds it. The default waits with
+    /// [`listener`](Self::listener), and most stores only implement that method.
     fn lock(&self, acquirer: &Acquirer<'_, Self>) -> impl Future<Output = Result<LockGuard>> + Send
     where
         Self: Sized,
@@ -265,68 +265,112 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Cancel safe.
     pub async fn wait(&self, listener: &mut impl ReleaseListener) -> Result<LockGuard> {
         let ttl = self.engine.timing.ttl();
-        let sent_at = |blocked: &Blocked<S>| Some(blocked.queued.as_ref()?.held().subject().started());
-        let last_attempt = self.blocked.lock().as_ref().map(|blocked| (blocked.free_in, sent_at(blocked)));
-        let (mut poll_delay, queued_at) = last_attempt.unwrap_or((ttl, None));
-        let mut should_attempt = !queued_at.is_some_and(|sent_at| listener.has_listened_since(sent_at));
         let mut retries = self.engine.retry_policy.retries();
-        let mut pacer = Pacer::default();
-        let started_at = BootInstant::now();
-        let mut has_logged = false;
-        let mut handoff: Option<LeaseHandoff> = None;
-        let mut is_listening = false;
+        let mut subscription = Subscription::default();
+        let mut self_check_at = Some(BootInstant::now().after(2 * ttl));
+        let mut round = self.first_round(listener);
         loop {
-            // A holder's release must not wait for a subscription.
-            if handoff.is_none() {
-                pacer.wait().await;
-                let subscription = self.engine.with_timeout(listener.listen()).await;
-                if let Err(error) = &subscription {
-                    tracing::debug!(key = ?self.key(), %error, "cannot subscribe to release notifications; retrying");
+            let outcome = match round {
+                Round::KeepWaiting { free_in } => {
+                    subscription.ensure(self, listener).await;
+                    Ok(Outcome::Busy { free_in })
                 }
-                is_listening = subscription.is_ok();
-            }
-            if should_attempt {
-                let outcome = match handoff.take() {
-                    Some(handoff) => Box::pin(self.once_after(handoff)).await,
-                    None => self.once().await,
-                };
-                match outcome {
-                    Ok(Outcome::Acquired(guard)) => return Ok(guard),
-                    Ok(Outcome::Busy { free_in }) => {
-                        poll_delay = free_in;
-                        retries.recovered();
-                        let is_long_wait = !has_logged && BootInstant::now().since(started_at) > 2 * ttl;
-                        // A semaphore's waiters queue for every permit, including those that their own process holds.
-                        if is_long_wait
-                            && self.key().permit().is_none()
-                            && self.engine.is_renewing(|claim| claim.key() == self.key())
-                        {
-                            has_logged = true;
-                            // Not a warning, because the guard may belong to another task.
-                            tracing::info!(
-                                key = ?self.key(),
-                                "waiting for a key that this locker holds; locks are not reentrant, so \
-                                 check that the waiting task doesn't own that guard"
-                            );
-                        }
-                    }
-                    Err(error) => {
-                        // A notification must not cut this short, because the server may have asked for the delay.
-                        retries.pause(error).await?;
-                        poll_delay = Duration::ZERO;
-                    }
+                Round::Attempt => {
+                    subscription.ensure(self, listener).await;
+                    self.once().await
                 }
-            }
-            should_attempt = true;
+                // A holder's release must not wait for a subscription.
+                Round::Handoff(handoff) => Box::pin(self.once_after(handoff)).await,
+            };
+            let free_in = match outcome {
+                Ok(Outcome::Acquired(guard)) => return Ok(guard),
+                Ok(Outcome::Busy { free_in }) => {
+                    retries.recovered();
+                    if self_check_at.is_some_and(|at| BootInstant::now() > at)
+                        && self.log_if_waiting_for_itself()
+                    {
+                        self_check_at = None;
+                    }
+                    free_in
+                }
+                Err(error) => {
+                    // A notification must not cut this short, because the server may have asked for the delay.
+                    retries.pause(error).await?;
+                    Duration::ZERO
+                }
+            };
             // A waiter that isn't listening can't be notified, so it polls more often.
-            let max_delay = if is_listening { ttl } else { ttl / 10 };
-            handoff = self.wait_for_release(with_jitter(poll_delay.min(max_delay)), listener).await;
-            if handoff.is_none()
-                && let Some(guard) = self.accept_grant(listener).await
+            let max_delay = if subscription.is_active { ttl } else { ttl / 10 };
+            if let Some(handoff) = self.wait_for_release(with_jitter(free_in.min(max_delay)), listener).await
             {
+                round = Round::Handoff(handoff);
+            } else if let Some(guard) = self.accept_grant(listener).await {
                 return Ok(guard);
+            } else {
+                // The key may be free or reserved for this claim, or the holder's lease may have expired.
+                round = Round::Attempt;
             }
         }
+    }
+
+    fn first_round(&self, listener: &impl ReleaseListener) -> Round {
+        match &*self.blocked.lock() {
+            // The claim is queued, and can't have missed a notification, so another request would learn nothing.
+            Some(Blocked { free_in, queued: Some(queued), .. })
+                if listener.has_listened_since(queued.held().subject().started()) =>
+            {
+                Round::KeepWaiting { free_in: *free_in }
+            }
+            _ => Round::Attempt,
+        }
+    }
+
+    /// Logs a message, and returns `true`, if this locker holds the key that it is waiting for.
+    fn log_if_waiting_for_itself(&self) -> bool {
+        // A semaphore's waiters queue for every permit, including those that their own process holds.
+        if self.key().permit().is_some() || !self.engine.is_renewing(|claim| claim.key() == self.key()) {
+            return false;
+        }
+        // Not a warning, because the guard may belong to another task.
+        tracing::info!(
+            key = ?self.key(),
+            "waiting for a key that this locker holds; locks are not reentrant, so check that the waiting task \
+             doesn't own that guard"
+        );
+        true
+    }
+}
+
+/// What a round of [`Acquirer::wait`] does before it waits for a notification.
+enum Round {
+    /// Sends no acquire, because the last response still applies.
+    KeepWaiting { free_in: Duration },
+    /// Sends an acquire.
+    Attempt,
+    /// Sends an acquire together with the release of this locker's holder.
+    Handoff(LeaseHandoff),
+}
+
+/// Whether a waiter receives notifications.
+#[derive(Default)]
+struct Subscription {
+    is_active: bool,
+    pacer: Pacer,
+}
+
+impl Subscription {
+    /// Makes sure that `listener` is listening. A failure isn't an error, because the waiter can poll instead.
+    async fn ensure<S: LeaseStore>(
+        &mut self,
+        acquirer: &Acquirer<'_, S>,
+        listener: &mut impl ReleaseListener,
+    ) {
+        self.pacer.wait().await;
+        let subscription = acquirer.engine.with_timeout(listener.listen()).await;
+        if let Err(error) = &subscription {
+            tracing::debug!(key = ?acquirer.key(), %error, "cannot subscribe to release notifications; retrying");
+        }
+        self.is_active = subscription.is_ok();
     }
 }
 
