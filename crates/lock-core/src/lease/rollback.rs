@@ -15,8 +15,7 @@ use crate::{
     claim::{Claim, OwnerId},
     engine::{Engine, hold::PendingClaim},
     error::Result,
-    lease::transfer::detached_claim,
-    request::backoff::Delays,
+    lease::transfer::{detached_claim, retry_delays},
     runtime::priority::low_priority,
     token::FencingToken,
     util::clock::BootInstant,
@@ -71,7 +70,7 @@ impl<S: LeaseStore> Rollback<S> {
     async fn run(self) {
         let ttl = self.engine.timing.ttl();
         let deadline = BootInstant::now().after(ttl);
-        let mut delays = Delays::new(ttl / 640, ttl / 20);
+        let (mut delays, _) = retry_delays(ttl);
         while !self.attempt().await.unwrap_or(false) && BootInstant::now() < deadline {
             delays.wait().await;
         }

@@ -126,6 +126,9 @@ impl Cleanups {
 
     /// Waits for the cleanups of `keys` that are running, and for those that they start.
     pub(crate) async fn wait(&self, keys: Keys<'_>, timeout: Option<Duration>) -> Result<()> {
+        if self.newest(keys, u64::MAX).is_none() {
+            return Ok(());
+        }
         let wait = async {
             // A task whose caller has gone starts the cleanup of its claim just before it finishes. Waiting for all
             // later cleanups too would never end on a busy key.

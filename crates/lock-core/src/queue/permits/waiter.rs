@@ -22,7 +22,10 @@ use crate::{
     engine::{Engine, lease::Lease, permit_waiter::as_rejection},
     error::{Effect, Error, ErrorKind, Result},
     queue::{Queued, StoreHandle, session::Session},
-    request::timeout::{restart_timeout, with_checked_timeout},
+    request::{
+        backoff::Delays,
+        timeout::{restart_timeout, with_checked_timeout},
+    },
     util::{future::BoxFuture, mutex::Mutex},
     validity::LossReason,
 };
@@ -329,7 +332,7 @@ async fn clean_up<Q: QueueStore>(
     let store = tickets_of(session.subject().store());
     let inner = &session.subject().inner;
     let timeout = session.subject().request_timeout;
-    let mut delay = Duration::ZERO;
+    let mut delays = Delays::new(Duration::from_millis(10), MAX_RETRY_DELAY);
     for ids in tickets.chunks(MAX_PER_REQUEST) {
         while let Err(error) =
             with_checked_timeout(timeout, store.remove(inner, &semaphore, ids, delayed)).await
@@ -338,8 +341,7 @@ async fn clean_up<Q: QueueStore>(
                 return;
             }
             tracing::debug!(%error, "cannot leave the queue of a semaphore; retrying");
-            delay = (delay * 2).clamp(Duration::from_millis(10), MAX_RETRY_DELAY);
-            time::sleep(delay).await;
+            delays.wait().await;
         }
     }
 }
