@@ -164,6 +164,12 @@ impl Claim {
         self.first_attempt_at
     }
 
+    /// Returns whether an earlier attempt has queued this claim, so that it may be in the servers' queue.
+    #[must_use]
+    pub fn is_resent(&self) -> bool {
+        self.begun() != self.started()
+    }
+
     /// Returns the key's shard slot, and the epoch in which it must be open for the claim to be granted. Returns `None`
     /// if the locker is not sharded.
     #[must_use]

@@ -105,7 +105,7 @@ impl MysqlStore {
         let (mut stamp, mut effect) = (self.stamp_above(0), Effect::None);
         loop {
             let barrier = claim.store_state().swap(stamp, Relaxed);
-            let is_first = barrier == 0 && effect == Effect::None && claim.begun() == claim.started();
+            let is_first = barrier == 0 && effect == Effect::None && !claim.is_resent();
             let action =
                 Action::Acquire { barrier, stamp, ttl: claim.ttl(), waits: joins_queue(claim), is_first };
             let reply = self.send(claim, action).await;
@@ -165,7 +165,7 @@ impl LeaseStore for MysqlStore {
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
         let (owner, joins) = (claim.owner(), joins_queue(claim));
         // A waiter polls with a plain read, which neither locks the row nor waits for the holder's commit.
-        if claim.begun() != claim.started() || claim.waits() && !joins {
+        if claim.is_resent() || claim.waits() && !joins {
             let row = self.send(claim, Action::Read).await?.value;
             if row.must_wait(owner, joins) {
                 return Ok(self.queued(&row, owner));

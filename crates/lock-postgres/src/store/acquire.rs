@@ -64,7 +64,7 @@ impl PostgresStore {
             was_holder
         };
         // A claim that has sent no request is not in the queue.
-        if next.begun() == next.started() {
+        if !next.is_resent() {
             return tokio::join!(biased; release, self.acquire_claim(next)).1;
         }
         // The release normally grants the key to a queued claim, and an acquire would wait for the disk again. If
@@ -80,7 +80,7 @@ impl PostgresStore {
     /// Acquires the key for a claim that waits, or else queues the claim.
     async fn acquire_or_queue(&self, claim: &Claim, args: &ClaimArgs) -> Result<AcquireReply> {
         let Mode { acquires, queue, .. } = self.mode(claim);
-        let is_first_request = claim.begun() == claim.started();
+        let is_first_request = !claim.is_resent();
         let mut rejection: Option<Duration> = None;
         if claim.is_shared() || is_first_request && !self.contended.contains(&args.name) {
             // A writer only keeps readers out once it is queued, because leaving the queue is what lets them in again.
