@@ -126,7 +126,8 @@ fn build_rustdoc_json(root: &Path, packages: &[Package]) -> Result<PathBuf> {
 /// Writes a copy of a rustdoc JSON file without `#[doc(hidden)]`, and returns its path.
 ///
 /// cargo-semver-checks treats hidden items as private, so it rejects hiding an item and allows removing a hidden one.
-/// We need the opposite, because only the removal stops programs from compiling.
+/// We need the opposite, because only the removal stops programs from compiling. `__private` stays hidden, so its items
+/// are free to change.
 fn unhidden_copy(file: &Path) -> Result<PathBuf> {
     let json = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let json = unhide(&json).with_context(|| format!("cannot parse {}", file.display()))?;
@@ -138,7 +139,7 @@ fn unhidden_copy(file: &Path) -> Result<PathBuf> {
 fn unhide(json: &[u8]) -> Result<String> {
     let mut docs: Value = serde_json::from_slice(json)?;
     let items = docs.get_mut("index").and_then(Value::as_object_mut).context("it has no index")?;
-    for item in items.values_mut() {
+    for item in items.values_mut().filter(|item| item["name"] != "__private") {
         let attributes =
             item.get_mut("attrs").and_then(Value::as_array_mut).context("an item has no attrs")?;
         // Older versions of rustdoc write an attribute as a string, and newer ones as `{"other": string}`.
@@ -163,6 +164,9 @@ mod tests {
         let docs = |attributes| json!({ "index": { "0": { "attrs": attributes } } }).to_string();
         let hidden = docs(json!(["#[doc(hidden)]", { "other": "#[doc(hidden)]" }, "non_exhaustive"]));
         assert_eq!(unhide(hidden.as_bytes()).unwrap(), docs(json!(["non_exhaustive"])));
+        let private =
+            json!({ "index": { "0": { "attrs": ["#[doc(hidden)]"], "name": "__private" } } }).to_string();
+        assert_eq!(unhide(private.as_bytes()).unwrap(), private);
         assert!(unhide(b"{}").is_err(), "an unknown format must not pass");
     }
 }

@@ -3,9 +3,9 @@
 pub use crate::{
     AcquireEnd, AcquireOutcome, AlsoLocking, AnyLocker, Backoff, BlockingGuard, BlockingHolderWatch,
     BlockingLocker, BlockingMultiGuard, BlockingMultiPermit, BlockingOnce, BlockingPermit, BlockingPermits,
-    BlockingRunGuard, Capabilities, Credential, CredentialProvider, Error, ErrorKind, Evict, Eviction,
-    FencingToken, HoldEnd, HoldOutcome, HolderPage, HolderWatch, Identity, Key, Leadership, LockGuard,
-    LockHolder, Locker, LossReason, MultiGuard, MultiPermit, Observed, Observer, Once, Options, Permit,
-    Permits, PublishedTerm, Result, Retrying, Run, RunGuard, RunHistory, RunRecord, Scope, Secondary, Term,
-    TokenOrder, Traced, Waiting,
+    BlockingRunGuard, Capabilities, Credential, CredentialProvider, Effect, Error, ErrorKind, Evict,
+    Eviction, FencingToken, HoldEnd, HoldOutcome, HolderPage, HolderWatch, Identity, Key, Leadership,
+    LockGuard, LockHolder, Locker, LossReason, MultiGuard, MultiPermit, Observed, Observer, Once, Options,
+    Permit, Permits, PublishedTerm, Result, Retrying, Run, RunGuard, RunHistory, RunRecord, Scope, Secondary,
+    Term, TokenOrder, Traced, Waiting,
 };

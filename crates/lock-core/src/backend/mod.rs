@@ -129,11 +129,12 @@ pub use crate::{
     validity::Validity,
 };
 
-// For the backends of this workspace that use neither `Leased` nor `Queued`. These names may change with any version.
+// For the backends of this workspace that use neither `Leased` nor `Queued`.
 #[doc(hidden)]
 pub use crate::wait::list::{Contender, First, LocalWaiters};
 
-// Helpers that the backends of this workspace share. These names may change with any version too.
+// Helpers that the backends of this workspace share. They stay because they were released. New ones belong in
+// `__private`.
 #[doc(hidden)]
 pub use crate::{
     credentials::{

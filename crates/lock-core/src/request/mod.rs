@@ -5,6 +5,7 @@ pub(crate) mod backoff;
 pub(crate) mod batch;
 pub(crate) mod cleanups;
 pub(crate) mod pacer;
+pub(crate) mod progress;
 pub(crate) mod reconnect_backoff;
 pub(crate) mod retry;
 pub(crate) mod spawn;

@@ -3,6 +3,7 @@
 pub(crate) mod cause;
 pub(crate) mod clock;
 pub(crate) mod expiring_map;
+pub(crate) mod first_warning;
 pub(crate) mod future;
 pub(crate) mod log_throttle;
 pub(crate) mod mutex;

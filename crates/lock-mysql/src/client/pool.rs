@@ -12,13 +12,14 @@ use std::{
 
 use futures_util::future::join_all;
 use lock_core::{
+    __private::Progress,
     Error, ErrorKind, Result,
-    backend::{Effect, SharedAttempt, background_runtime, restart_timeout, runtime_ended},
+    backend::{Effect, SharedAttempt, background_runtime, runtime_ended},
 };
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     task::JoinSet,
     time::{self, Instant},
 };
@@ -64,7 +65,7 @@ pub(crate) struct Pool {
     idle: Mutex<Vec<Pooled>>,
     /// Has at least one permit for each idle connection, and serves requests in order of arrival.
     available: Semaphore,
-    progress: Notify,
+    progress: Progress,
     _idle_timer: JoinSet<()>,
 }
 
@@ -84,7 +85,8 @@ impl Pool {
                 normal_requests: Semaphore::new(MAX_CONNECTIONS - 1),
                 idle: Mutex::default(),
                 available: Semaphore::new(0),
-                progress: Notify::new(),
+                // A short wait isn't worth waking all callers.
+                progress: Progress::new(timeout / 16),
                 _idle_timer: idle_timer,
             }
         }))
@@ -107,7 +109,7 @@ impl Pool {
             };
             let result = async {
                 let pooled = pooled?;
-                pool.report_progress(queued_at);
+                pool.progress.report(queued_at);
                 pool.execute(pooled, &sql, priority, &mut caller).await
             };
             let result = result.await;
@@ -118,21 +120,7 @@ impl Pool {
 
     /// Runs `request`, and restarts its timeout while a slow server is serving the logins and requests ahead of it.
     pub(super) async fn with_progress<T>(&self, request: impl Future<Output = T>) -> T {
-        let mut request = pin!(request);
-        loop {
-            tokio::select! {
-                biased;
-                result = &mut request => return result,
-                () = self.progress.notified() => restart_timeout(),
-            }
-        }
-    }
-
-    /// A short wait isn't worth waking all callers.
-    fn report_progress(&self, waiting_since: Instant) {
-        if waiting_since.elapsed() > self.timeout / 16 {
-            self.progress.notify_waiters();
-        }
+        self.progress.follow(pin!(request)).await
     }
 
     async fn execute(
@@ -230,9 +218,9 @@ impl Pool {
         drop(self.slots.acquire().await);
         let pool = Arc::clone(self);
         let login = async move {
-            let last_step = Mutex::new(Instant::now());
-            let report = || pool.report_progress(std::mem::replace(&mut last_step.lock(), Instant::now()));
-            let connection = pool.connector.open(report).await.map_err(Error::without_effect)?;
+            let start = Instant::now();
+            let connection =
+                pool.connector.open(|| pool.progress.report(start)).await.map_err(Error::without_effect)?;
             pool.has_logged_in.store(true, Relaxed);
             if let Ok(slot) = Arc::clone(&pool.slots).try_acquire_owned() {
                 pool.put(connection, slot);

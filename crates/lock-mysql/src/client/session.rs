@@ -1,8 +1,6 @@
 //! Prepares a new connection for the lock protocol.
 
-use std::sync::Once;
-
-use lock_core::Result;
+use lock_core::{__private::is_first_warning, Result};
 
 use crate::{
     client::{connection::Connection, stalls::Activity},
@@ -16,15 +14,11 @@ pub(super) async fn prepare(connection: &mut Connection, server: &str) -> Result
         // A proxy, or a server that is only compatible with MySQL, may reject the optional statements.
         Err(failure) if failure.cause == Cause::Other => {
             let response = connection.query(CONFIGURE).await?;
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    server,
-                    error = %failure.error,
-                    "cannot check for stuck writes, so clients can use up the server's connections while it can't \
-                     commit; allow SHOW PROCESSLIST and SHOW GLOBAL STATUS"
-                );
-            });
+            let message = "cannot check for stuck writes, so clients can use up the server's connections while it \
+                           can't commit; allow SHOW PROCESSLIST and SHOW GLOBAL STATUS";
+            if is_first_warning(server, message) {
+                tracing::warn!(server, error = %failure.error, "{message}");
+            }
             response
         }
         result => result?,

@@ -103,7 +103,11 @@ impl<T: Copy + Send + 'static> BatchedStatement<T> {
         let key: Option<&str> = (!claim.may_repeat_key).then_some(&claim.name);
         let unbatched: Option<Unbatched<'_, _, _>> = match batches {
             Some(batches) => {
-                match connections.progress().follow(pin!(batches.submit(key, || claim.clone()))).await {
+                match connections
+                    .progress()
+                    .follow_and_restart(pin!(batches.submit(key, || claim.clone())))
+                    .await
+                {
                     Ok(response) => return response,
                     Err(unbatched) => Some(unbatched),
                 }

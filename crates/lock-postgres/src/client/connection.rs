@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{Credential, Error, ErrorKind, Result};
+use lock_core::{__private::Progress, Credential, Error, ErrorKind, Result};
 use tokio::{
     sync::{Mutex, MutexGuard, SemaphorePermit, SetOnce},
     task::AbortHandle,
@@ -29,7 +29,7 @@ use crate::{
         subscriptions::Subscriptions,
         window::Window,
     },
-    config::{Target, connect::progress::Progress},
+    config::Target,
     error,
 };
 

@@ -115,7 +115,10 @@ impl Server {
         if statement.kind == Kind::Renewal {
             return Box::pin(self.renew(statement, &params)).await;
         }
-        self.connections.progress().follow(pin!(self.send(statement, &params, Route::MainOrExtra))).await
+        self.connections
+            .progress()
+            .follow_and_restart(pin!(self.send(statement, &params, Route::MainOrExtra)))
+            .await
     }
 
     /// Sends a renewal. If it is overdue, the main connection may be half-open, or an earlier statement may be waiting

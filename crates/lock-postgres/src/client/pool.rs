@@ -16,6 +16,7 @@ use std::{
 };
 
 use lock_core::{
+    __private::Progress,
     Error, ErrorKind, Result,
     backend::{PerRuntime, ReconnectBackoff, SharedAttempt, on_timeout_restart},
 };
@@ -24,7 +25,7 @@ use tokio::{runtime::Handle, time};
 
 use crate::{
     client::{connection::Connection, limit::ConnectionLimit, table::Table},
-    config::{Target, connect::progress::Progress},
+    config::Target,
     protocol::statements::Kind,
 };
 
@@ -84,7 +85,7 @@ struct Demand {
 impl Connections {
     /// Does not connect yet. `background` must run on other threads than the callers.
     pub(crate) fn new(target: Target, table: Table, request_timeout: Duration, background: &Handle) -> Self {
-        let progress = Arc::new(Progress::new(request_timeout));
+        let progress = Arc::new(Progress::new(request_timeout / 4));
         Self {
             dialer: Arc::new(Dialer {
                 table,
@@ -162,7 +163,7 @@ impl Connections {
         let dialer = Arc::clone(&self.dialer);
         let connection: Arc<Connection> = self.main_or_fallback().await?;
         let check = || async move { dialer.check_with_timeout(dialer.table.check(&connection)).await };
-        self.progress().follow(pin!(self.recheck_attempt.run(|| None, check))).await
+        self.progress().follow_and_restart(pin!(self.recheck_attempt.run(|| None, check))).await
     }
 
     /// Returns the main connection if it is open and responsive.

@@ -4,14 +4,12 @@ pub(crate) mod connect;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use lock_core::{Credential, CredentialProvider, Result};
+use lock_core::{__private::Progress, Credential, CredentialProvider, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::task::AbortHandle;
 use tokio_postgres::{AsyncMessage, Client, Config};
 
-use crate::config::connect::{
-    AmbiguousAt, Dialer, Environment, Settings, invalid, progress::Progress, warn_once,
-};
+use crate::config::connect::{AmbiguousAt, Dialer, Environment, Settings, invalid, warn_once};
 
 /// The characters that are percent-encoded in a database name or a socket directory.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -6,16 +6,13 @@ mod store;
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
+    __private::Progress,
     AnyLocker, Error, ErrorKind, Locker, Options, Result, Secondary,
     backend::{LeaseTiming, Queued, background_runtime},
 };
 use tokio_postgres::error::SqlState;
 
-use crate::{
-    client::connection::Connection,
-    config::{Target, connect::progress::Progress},
-    error::request_error,
-};
+use crate::{client::connection::Connection, config::Target, error::request_error};
 
 /// Connects to the advisory locks of a database, for [`Locker::also_locking`]. They exclude clients that call
 /// `pg_advisory_lock` or `pg_advisory_xact_lock` **in the same database**. This creates no table.
@@ -55,7 +52,7 @@ where
     let target: Target = target.try_into()?;
     options.reject_offline_start("a secondary lock")?;
     let (timing, runtime) = (options.check()?, background_runtime()?);
-    let progress = Progress::new(timing.request_timeout());
+    let progress = Progress::new(timing.request_timeout() / 4);
     let server = Arc::new(Server { target: target.for_advisory_locks(timing.ttl()), timing, progress });
     server.connect().await?;
     let backend = Queued::connect(store::AdvisoryStore::new(server, runtime), &options).await?;

@@ -78,7 +78,7 @@ impl AdvisoryStore {
             let (server, idle) = (Arc::clone(&self.server), Arc::clone(&slot.idle));
             let connect =
                 || async move { server.connect().await.map(|new| *idle.lock() = Some((new.into(), None))) };
-            self.server.progress.follow(pin!(slot.connecting.run(|| None, connect))).await?;
+            self.server.progress.follow_and_restart(pin!(slot.connecting.run(|| None, connect))).await?;
         }
     }
 

@@ -1,13 +1,14 @@
 //! The session for inspection, evictions and migrations. It holds no locks.
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use lock_core::{
+    __private::Progress,
     Result,
-    backend::{SharedAttempt, on_timeout_restart, restart_timeout},
+    backend::{SharedAttempt, on_timeout_restart},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::watch};
+use tokio::{runtime::Handle, time::Instant};
 
 use crate::client::{Ensemble, session::Session};
 
@@ -16,8 +17,8 @@ pub(crate) struct AdminSession {
     cached: Arc<Mutex<Option<Arc<Session>>>>,
     /// If callers took turns instead, each could time out halfway through the handshake, and none would finish it.
     opening: SharedAttempt<Arc<Session>>,
-    /// Changes whenever the handshake, which has its own time limit, restarts the callers' timeouts.
-    progress: watch::Sender<()>,
+    /// Reports each step of the handshake, which has its own time limit.
+    progress: Arc<Progress>,
 }
 
 impl AdminSession {
@@ -25,27 +26,19 @@ impl AdminSession {
         Self {
             cached: Arc::default(),
             opening: SharedAttempt::new(runtime),
-            progress: watch::Sender::new(()),
+            progress: Arc::new(Progress::new(Duration::ZERO)),
         }
     }
 
     pub(crate) async fn get(&self, ensemble: &Arc<Ensemble>) -> Result<Arc<Session>> {
         let cached = || self.cached.lock().clone().filter(|session| session.is_valid());
-        let mut progress = self.progress.subscribe();
-        let mut session = pin!(self.opening.run(cached, || self.open(Arc::clone(ensemble))));
-        loop {
-            tokio::select! {
-                biased;
-                _ = progress.changed() => restart_timeout(),
-                session = &mut session => return session,
-            }
-        }
+        self.progress.follow(pin!(self.opening.run(cached, || self.open(Arc::clone(ensemble))))).await
     }
 
     fn open(&self, ensemble: Arc<Ensemble>) -> impl Future<Output = Result<Arc<Session>>> + use<> {
-        let (cached, progress) = (Arc::clone(&self.cached), self.progress.clone());
+        let (cached, progress) = (Arc::clone(&self.cached), Arc::clone(&self.progress));
         async move {
-            let report_progress = || progress.send_replace(());
+            let report_progress = || progress.report(Instant::now());
             let session =
                 Arc::new(on_timeout_restart(pin!(Session::open(&ensemble)), report_progress).await?);
             *cached.lock() = Some(Arc::clone(&session));

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Credential, Result, backend::on_timeout_restart};
+use lock_core::{__private::Progress, Credential, Result, backend::on_timeout_restart};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::{net, task, time};
@@ -21,7 +21,6 @@ use super::{
     errors::{self, Failure},
     hosts::Endpoint,
     passfile,
-    progress::Progress,
     session::{Role, Session},
     settings::Settings,
     tls::Mode,

@@ -12,7 +12,6 @@ mod errors;
 mod hosts;
 mod parameters;
 mod passfile;
-pub(crate) mod progress;
 mod session;
 mod settings;
 mod syntax;

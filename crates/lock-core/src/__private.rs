@@ -1,0 +1,3 @@
+//! Helpers that the crates of this workspace share. They are not part of the API, and can change in any release.
+
+pub use crate::{request::progress::Progress, util::first_warning::is_first_warning};
