@@ -126,6 +126,21 @@ impl Target {
     ///
     /// For TLS, write `rediss` instead of `redis`. The documentation of `lock-setnx` lists the parameters.
     ///
+    /// With a Sentinel URL, the client asks a majority of the Sentinels and follows the newest configuration. If
+    /// several configurations are equally new, it follows the one that most Sentinels report. If a majority doesn't
+    /// respond quickly, it chooses among the responses that it has.
+    ///
+    /// # Spellings of other Redis clients
+    ///
+    /// - The scheme: `redis-sentinel://` and `redis-cluster://`; `valkey` or `valkeys` instead of `redis` or `rediss`
+    /// - The name of the primary: `#name`, `sentinelMasterId=`, `sentinelServiceName=`, `service_name=`,
+    ///   `master_name=`, `master_set=`
+    /// - More hosts: `node=host:port`, `addr=host:port`
+    /// - The database, with Sentinel: `db=`, `database=`
+    /// - The Sentinels' credentials: `sentinelUsername=`, `sentinelPassword=`
+    /// - TLS for the Sentinels: `sentinel_ssl=`
+    /// - The files: `ssl_ca_certs=` or `cacert=`, `ssl_certfile=`, `ssl_keyfile=`
+    ///
     /// # Errors
     ///
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if the URL is malformed, or if it requires a Cargo feature
@@ -139,7 +154,8 @@ impl Target {
     /// A failover can give a lock two holders, unless you turn on [failover mode](Self::with_failover_mode).
     ///
     /// While connecting, Sentinel and the primary must respond within half a second. The client library has no setting
-    /// for that timeout, so prefer a [URL](Self::url).
+    /// for that timeout. It also follows the first Sentinel that responds, even if that one has missed a failover. A
+    /// `redis+sentinel://` [URL](Self::url) has neither limit, so prefer one.
     #[cfg(feature = "sentinel")]
     #[must_use]
     pub fn sentinel(client: redis::sentinel::SentinelClient) -> Self {
@@ -175,6 +191,9 @@ impl Target {
     ///
     /// `seeds` are some of the cluster's nodes. The first seed that responds delivers the release notifications. The
     /// client's timeouts are replaced by ones that suit the TTL.
+    ///
+    /// Prefer a [URL](Self::url). With your own `ClusterClient`, reconnecting requires one of its initial nodes, and
+    /// the locker can't limit how often it connects to a failing node.
     #[cfg(feature = "cluster")]
     #[must_use]
     pub fn cluster(client: redis::cluster::ClusterClient, seeds: Vec<Client>) -> Self {
@@ -219,6 +238,10 @@ impl Target {
 
     /// Gets the password for each new connection from `provider`, instead of the URL. Open connections don't log in
     /// again. With Sentinel, this is the primary's password, and not that of the Sentinels.
+    ///
+    /// If a cluster closes its connections after a password rotation, renewals resume after about one request timeout,
+    /// one call to the provider and ten round trips. Locks are lost if that takes more than about 60% of the TTL, so
+    /// raise the TTL for a distant cluster or a slow provider.
     ///
     /// The password of a `SentinelClient` or a `ClusterClient` can't be changed, so connecting to a target that was
     /// created from one fails with [`InvalidInput`](lock_core::ErrorKind::InvalidInput).
