@@ -13,6 +13,36 @@ use crate::{config::Target, store::MysqlStore};
 ///
 /// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock` and the other locking methods. The
 /// [crate documentation](crate) has an example.
+///
+/// # Waiting
+///
+/// Waiters poll. A locker reads the row of a key about four times per second, and more often when it expects its turn
+/// soon.
+///
+/// A waiter loses its position if it doesn't take the free key within half a second. Crashed waiters delay the next
+/// handoff by at most four seconds, and several of them can change the order.
+///
+/// # Semaphores
+///
+/// A semaphore's waiters aren't served strictly in order, because each permit has its own queue. A waiter joins two of
+/// these queues immediately, and the rest within eight seconds. Later clients can overtake it during that time, but it
+/// doesn't starve.
+///
+/// # Concurrent requests
+///
+/// A locker has at most 128 requests in flight. The limit applies separately to calls that wait, to calls that don't,
+/// and to releases.
+///
+/// # Tested clusters
+///
+/// We have tested Galera 26.4 with MariaDB 10.11, multi-primary Group Replication on MySQL 8.4 and 9.6, and switchovers
+/// of a single-primary group on 8.4.
+///
+/// # Loss of the lock table
+///
+/// If `lock_lease` is dropped, a running locker waits one TTL for it to be restored, and then creates it as `connect`
+/// does. Without the permission for that, its calls fail with `Auth`. As after any loss of data, a holder with a longer
+/// TTL can overlap with the next one until its own renewal fails.
 #[derive(Clone, Debug)]
 pub struct MysqlLocker(Locker<Leased<MysqlStore>>);
 

@@ -16,6 +16,16 @@ const SYNTAX: &str = "expected mysql://USER:PASSWORD@HOST:PORT/DATABASE, with on
 
 /// The database that stores the locks, and how to connect to it. Neither `Debug` nor `Display` shows the password.
 ///
+/// # TLS
+///
+/// `ssl-mode=verify_ca` doesn't send the real host name, so it doesn't work with a proxy that routes by SNI.
+///
+/// An encrypted connection installs a rustls crypto provider if you haven't, so install your own before you connect. If
+/// both ring and aws-lc are enabled, or neither, a connection with the default `ssl-mode` also counts as encrypted.
+///
+/// If your application uses mysql_async 0.37 with the feature `native-tls-tls`, change that to `rustls-tls`. Otherwise
+/// mysql_async fails to compile with this crate's TLS features.
+///
 /// # Examples
 ///
 /// ```
@@ -33,7 +43,12 @@ pub struct Target {
 }
 
 impl Target {
-    /// Parses a [URL](crate#urls). This neither connects nor reads any file.
+    /// Parses a [URL](crate#urls-and-features). This neither connects nor reads any file.
+    ///
+    /// For `ssl-ca`, `ssl-cert` and `ssl-key`, you can also write `ca`, `cert` and `key`, as on other backends. The
+    /// other parameters of sqlx, such as `charset`, have no effect, and unknown ones are ignored with a warning. A URL
+    /// is rejected if it has a TLS parameter of another client, such as `useSSL`, or a parameter that contradicts the
+    /// rest of it, such as `database`.
     ///
     /// # Errors
     ///

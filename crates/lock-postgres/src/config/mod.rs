@@ -23,6 +23,41 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 /// `SslMode::Require` in a `Config` verifies the server's certificate and host name against the system's root
 /// certificates, because a `Config` has no other way to request that.
 ///
+/// # TLS
+///
+/// Without the Cargo feature `tls` or `tls-no-provider`, a connection that requires TLS fails, and `sslmode=prefer`
+/// logs a warning if the server offers TLS.
+///
+/// With `prefer`, the client falls back to plaintext if the TLS handshake fails or `pg_hba.conf` rejects the encrypted
+/// connection, and logs a warning. It doesn't fall back after a wrong password or token, or for a disabled role.
+///
+/// If a certificate or key file cannot be read, `require` and the stricter modes fail. `allow` and `prefer` log a
+/// warning and continue without the file.
+///
+/// The following differs from libpq. The *root file* is `sslrootcert`, or `~/.postgresql/root.crt` if that exists.
+///
+/// - A certificate that a CA has signed must use X.509 version 3, and must list the host as a subject alternative name.
+///   Version 1 certificates and host names in the common name only work if the root file contains the server's
+///   certificate itself.
+/// - P-521 keys, RSA-PSS keys and ECDSA signatures with SHA-512 are not supported. With `prefer`, these and version 1
+///   certificates can make the client fall back to plaintext where `psql` would encrypt. Use `require` to rule that
+///   out.
+/// - Channel binding is not available if the server's certificate is signed with RSA-PSS, Ed25519, or ECDSA with
+///   SHA-512.
+/// - Every certificate in the root file is trusted, even if it is an intermediate certificate whose root is missing.
+/// - Certificate revocation lists are not supported. `~/.postgresql/root.crl` is ignored with a warning.
+/// - With `sslnegotiation=direct`, the client doesn't check that the server has selected the PostgreSQL protocol in
+///   ALPN.
+/// - The client doesn't check the permissions of the key file.
+///
+/// # Hosts and timeouts
+///
+/// If transactions on a primary are read-only by default, the client only uses it when no other host is writable.
+/// Unlike libpq, the client tries all hosts if `host` appears more than once, and logs a warning.
+///
+/// On Linux, a host that doesn't respond to the TCP handshake at all fails after `tcp_user_timeout`, even if
+/// `connect_timeout` is longer.
+///
 /// # Examples
 ///
 /// ```
@@ -47,6 +82,16 @@ impl Target {
     /// `schema` selects the schema of the lock table. Variables such as `PGPASSWORD` and `PGSSLMODE` provide defaults,
     /// but they never redirect a string that specifies a host to another server or database. The page
     /// `docs/postgres-connections.md` in the repository lists all parameters and variables.
+    ///
+    /// Whitespace and quotes around the string are ignored. A URL can start with `postgres://` or `postgresql://` in
+    /// any letter case, with a SQLAlchemy scheme such as `postgresql+psycopg://`, or with `jdbc:postgresql://`.
+    ///
+    /// The spellings of sqlx work too: `ssl-mode`, `ssl-root-cert`, `ssl-ca`, `ssl-cert` and `ssl-key`. In a URL,
+    /// `options[NAME]=VALUE` adds a server setting to `options`. Otherwise, we follow libpq where sqlx differs from it:
+    /// write a space as `%20` instead of `+`, use `options` only once, and pass certificates as paths instead of PEM
+    /// text.
+    ///
+    /// Variables are read when the string is parsed.
     ///
     /// # Errors
     ///
@@ -94,6 +139,10 @@ impl Target {
     }
 
     /// Gets the password for each new connection from `provider`, which replaces any other password.
+    ///
+    /// Some secrets managers alternate between two users, or create a new one for each rotation. To follow them, return
+    /// a `Credential` from your provider, as in `Credential::new(password).with_username(user)`. Specify the database
+    /// in the connection string.
     ///
     /// If a credential has a username, the locker logs in as that user. This never changes the database or the schema:
     /// the default database is still named after the connection string's user. If the string specifies neither a
