@@ -23,13 +23,15 @@ use lock_core::{AnyLocker, Options, Result};
 /// | `file:/directory` | files, for the processes of this machine |
 /// | `local:` | memory, for the tasks of this process |
 ///
-/// Whitespace and quotes around the URL are ignored, and the scheme is case-insensitive. Credentials go before the
-/// first server and apply to all servers, except with Redlock, where each server has its own. A password can contain
-/// any character, but a `%` that is followed by two hexadecimal digits must be written as `%25`. Neither `Debug` nor
-/// `Display` shows the password.
+/// Whitespace, quotes and line breaks around the URL are ignored, and the scheme is case-insensitive.
 ///
-/// For PostgreSQL, both connection string formats of libpq work, and so do its environment variables, such as
-/// `PGPASSWORD`. See `docs/postgres-connections.md` in the repository.
+/// Credentials go before the first server and apply to all servers, except with Redlock, where each server has its own.
+/// A password can contain any character, but a `%` that is followed by two hexadecimal digits must be written as `%25`.
+/// Neither `Debug` nor `Display` shows the password.
+///
+/// For PostgreSQL, both connection string formats of libpq work, and so do most of its parameters and environment
+/// variables, such as `PGPASSWORD`. Some, such as `service`, are rejected. See `docs/postgres-connections.md` in the
+/// repository.
 ///
 /// A `kube:` URL has no password. For `s3://`, the password is the secret access key, and without one the credentials
 /// come from the environment. The crates `lock-kube` and `lock-object` describe these URLs.
@@ -85,6 +87,8 @@ pub enum Address {
 
 impl Address {
     /// Connects to the servers. See each backend's crate for its defaults and for how it uses the options.
+    ///
+    /// With [`Options::with_inspect_only`], this doesn't create the directory of a `file:` URL.
     ///
     /// # Errors
     ///
