@@ -24,6 +24,18 @@ const NO_TLS: &str = "https requires TLS, but this program was built without it;
 /// List the nearest endpoint first, because the client only moves to the next one when the current one stops
 /// responding.
 ///
+/// # TLS
+///
+/// In the path of a TLS file, percent-encode `%`, `&`, `?`, `@` and commas. An unknown parameter is an error. For other
+/// TLS settings, or for certificates that aren't in files, use `with_tls`.
+///
+/// With the feature `tls-no-provider`, an encrypted connection installs a crypto provider for the process if you
+/// haven't. If both or neither of aws-lc and ring are enabled, it fails instead. An endpoint without a scheme then
+/// counts as encrypted if you pass [client options](Self::with_client_options).
+///
+/// If your application enables `etcd-client/tls-openssl`, that crate fails to compile with our TLS features. Change
+/// yours to `etcd-client/tls-ring` or `tls-aws-lc`.
+///
 /// # Examples
 ///
 /// ```

@@ -265,7 +265,7 @@ async fn a_release_without_the_lease_fix_causes_one_warning() -> Result<()> {
     Ok(())
 }
 
-/// Returns whether this version checks permissions when it renews a lease. See the table in the README.
+/// Returns whether this version checks permissions when it renews a lease. See the docs of `EtcdLocker`.
 fn renewal_requires_permission(etcd: &Etcd) -> bool {
     let Version { major, minor, patch } = etcd.version();
     let since = match (major, minor) {
