@@ -15,6 +15,13 @@ use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrappi
 /// `zk1:2181,zk2:2181,zk3:2181/shop`. Whitespace and quotes around the servers are ignored, and so is a leading
 /// `zk://`. The string can end with [parameters](crate#parameters), as in `zk1:2281/shop//?ca=/etc/zk/ca.pem`.
 ///
+/// After a chroot or a host name, the parameters start with `//?`. The slashes are needed because a node's name can
+/// contain `?`. If your chroot is really called `/shop?ca=FILE`, add `//?` after it. Percent-encode `%`, `&`, `?`, `#`
+/// and `@` in values. An unknown parameter is an error.
+///
+/// An encrypted connection installs a crypto provider for the process if you haven't. TLS is tested with a TLS proxy in
+/// front of a server.
+///
 /// # Examples
 ///
 /// ```
@@ -104,6 +111,8 @@ impl Target {
     /// ZooKeeper treats a new password as a different identity, which can't access the existing nodes. A running
     /// locker keeps its access, but one that starts later doesn't. See
     /// [Changing a password](crate#changing-a-password).
+    ///
+    /// A running locker also keeps its locks, and logs a warning when it gets a new password.
     ///
     /// # Examples
     ///
