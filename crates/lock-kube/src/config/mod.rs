@@ -41,6 +41,45 @@ const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-
 ///
 /// Parsing a URL reads no files and no environment variables. A target never shows a secret, so you can log it.
 ///
+/// The file in `?ca=FILE` can contain a CA certificate or the server's own certificate.
+///
+/// # Kubeconfig
+///
+/// Reading a kubeconfig requires `kubectl` on the `PATH`. `KUBECONFIG` can list several files. A path inside a
+/// kubeconfig is relative to that file's directory.
+///
+/// In a pod with a `~/.kube/config`, `kubectl` prefers that file, but `kube:` uses the pod's cluster and logs a
+/// warning. Set `KUBECONFIG` or `?context=` to use the file.
+///
+/// Tokens, client certificates, `username`, `exec`, impersonation (`as`), `tls-server-name`, `insecure-skip-tls-verify`
+/// and `proxy-url: http://HOST:PORT` work as in `kubectl`. These settings differ:
+///
+/// - `auth-provider` is rejected. Use the `exec` plugin that replaces it.
+/// - A `proxy-url` with SOCKS, TLS or a password is rejected. Connect to a `kubectl proxy` instead, but note that every
+///   local user can then use your credentials.
+/// - `HTTPS_PROXY` is not used, and causes a warning if `connect` cannot reach the server. Set `proxy-url` instead.
+/// - A context without a namespace means `default`, even in a pod.
+/// - The preferences in a `kuberc` file, including its allowlist of plugins, don't apply.
+///
+/// # Credential plugins
+///
+/// If the kubeconfig's user has an `exec` section and no other credentials, the locker runs that command, so only use
+/// kubeconfigs that you trust. The plugin can use version `v1` or `v1beta1`, and can return a token or a client
+/// certificate. It has 60 seconds to finish.
+///
+/// The plugin runs again halfway to its `expirationTimestamp`, and whenever the server responds with 401. If it fails,
+/// the locker keeps using the previous credentials until they expire.
+///
+/// A plugin never gets standard input, which belongs to your application, so `interactiveMode: Always` is rejected. If
+/// your plugin prompts you to log in, run a `kubectl` command first. The plugin's messages go to standard error.
+///
+/// # Rotating credentials
+///
+/// A token file is read for every request. Certificate, key and CA files are read for every new connection, even if a
+/// kubeconfig specifies them. The kubeconfig itself is only read once, along with any credentials embedded in it.
+///
+/// To get bearer tokens from your own code, use [`with_credential_provider`](Self::with_credential_provider).
+///
 /// # Examples
 ///
 /// ```
