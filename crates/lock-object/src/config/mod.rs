@@ -31,9 +31,80 @@ use crate::protocol::parse_path;
 /// | `ca`, `ca_bundle` | A PEM file with the only CAs to trust | The system's, and those in `AWS_CA_BUNDLE` |
 /// | `session_token` | The session token of a temporary access key in the URL | None |
 ///
-/// Credentials usually come from the environment. You can also pass them to
-/// [`with_credentials`](Self::with_credentials), or write `s3://ACCESS_KEY_ID:SECRET@bucket`. Neither `Display` nor
-/// `Debug` shows them. Whitespace and quotes around the URL are ignored.
+/// Neither `Display` nor `Debug` shows credentials. Whitespace and quotes around the URL are ignored.
+///
+/// # Credentials
+///
+/// Credentials come from the first of these sources that is configured:
+///
+/// 1. [`with_credential_provider`](Self::with_credential_provider), for keys that are rotated.
+/// 2. [`with_credentials`](Self::with_credentials), or a URL of the form `s3://ACCESS_KEY_ID:SECRET@bucket/path`.
+/// 3. `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, and `AWS_SESSION_TOKEN` for a temporary key.
+/// 4. The web identity of an EKS pod, unless a profile that you have named assumes a role.
+/// 5. An [AWS profile](#aws-profiles), with [these exceptions](#when-a-profile-is-ignored).
+/// 6. The IAM role of a container, as in ECS, EKS Pod Identity and CloudShell.
+/// 7. The IAM role of an EC2 instance, unless `AWS_EC2_METADATA_DISABLED` is `true`.
+///
+/// Credentials from a provider, a profile or a role are refreshed in the background, and immediately if the store
+/// rejects the key. If a refresh fails, locks stay held for as long as the previous key is valid.
+///
+/// # TLS
+///
+/// The file in `?ca=FILE` is reread every minute, and whenever a connection fails. Client certificates are not
+/// supported.
+///
+/// # Environment variables
+///
+/// Other `AWS_*` variables apply too: `AWS_USE_FIPS_ENDPOINT`, `AWS_USE_DUALSTACK_ENDPOINT`, `AWS_ENDPOINT_URL_STS`,
+/// `AWS_EC2_METADATA_SERVICE_ENDPOINT`, and those of the `object_store` crate, such as `AWS_SERVER_SIDE_ENCRYPTION`.
+/// With `AWS_VIRTUAL_HOSTED_STYLE_REQUEST`, a custom endpoint must include the bucket. A store's endpoint in the
+/// environment applies even if you set `AWS_IGNORE_CONFIGURED_ENDPOINT_URLS`. `connect` warns about a setting that it
+/// ignores.
+///
+/// # AWS profiles
+///
+/// Profiles require the Cargo feature `aws-config`. For MinIO or another compatible store, add a line such as
+/// `endpoint_url = http://10.0.0.1:9000` to the profile.
+///
+/// Like `aws --profile`, `?profile=` overrides credentials in the environment. Without it, `AWS_PROFILE` selects the
+/// profile. If you specify both credentials and an endpoint, a profile is only read if you pass `?profile=`. The files
+/// are `~/.aws/config` and `~/.aws/credentials`, or `AWS_CONFIG_FILE` and `AWS_SHARED_CREDENTIALS_FILE`.
+///
+/// These settings are supported:
+///
+/// - **Access key:** `aws_access_key_id`, `aws_secret_access_key`, `aws_session_token`.
+/// - **Command:** `credential_process`. It runs in a shell, can't prompt, and is killed after 30 seconds. Its standard
+///   error is discarded.
+/// - **Role:** `role_arn` with `source_profile`, `credential_source` or `web_identity_token_file`. With the first two,
+///   also `external_id` and `duration_seconds`.
+/// - **IAM Identity Center:** the `sso_*` settings, after `aws sso login`.
+/// - **Server:** `region`, `endpoint_url`, `services`, `ignore_configured_endpoint_urls`, `use_fips_endpoint`,
+///   `use_dualstack_endpoint`, `ca_bundle`, and `addressing_style` under `s3`.
+///
+/// `mfa_serial` and `login_session` are rejected. For such a profile, log in with the AWS CLI, and use a second profile
+/// with `credential_process = aws configure export-credentials --profile NAME`.
+///
+/// The files are reread whenever credentials are refreshed, but the server never changes after `connect`. The AWS SDK's
+/// `tracing` events are suppressed during its requests, because they can contain tokens. If you forward events to `log`
+/// instead of installing a subscriber, turn off the targets that start with `aws_` yourself.
+///
+/// ## When a profile is ignored
+///
+/// This section only applies if the URL has no `?profile=`. Such a URL must lead to the same locks in every client,
+/// including builds that don't read profiles. `connect` therefore differs from the AWS CLI in these cases, and logs a
+/// warning:
+///
+/// - **A profile can't select another store.** The whole profile is ignored if it has an `endpoint_url` where the URL
+///   and the environment have none, or a region in another partition, such as China or GovCloud.
+/// - **A profile that is missing or unreadable is ignored.** A build without `aws-config` ignores every profile.
+/// - **The role of a pod or a container takes precedence over the default profile**, unless `AWS_PROFILE` names it.
+/// - **If `connect` fails with the profile, it tries the same bucket without it**, for example with the role of the EC2
+///   instance. This fallback never turns off `use_fips_endpoint`, and never replaces the identity of a profile in
+///   `AWS_PROFILE`. A connected locker doesn't switch.
+/// - **`addressing_style` doesn't apply to an endpoint from the URL or the environment.**
+///
+/// The first two rules don't apply if the profile is the only possible source of credentials, which requires
+/// `AWS_EC2_METADATA_DISABLED=true`. `ObjectLocker::location` and `lockctl run -v` show the store in use.
 ///
 /// # Examples
 ///
