@@ -18,6 +18,29 @@ use crate::{
 ///
 /// It dereferences to [`Locker`], which has the async methods such as `lock`, `try_lock`, `try_lock_for` and `close`.
 ///
+/// # Semaphores
+///
+/// A semaphore gives a caller the lowest free permit. If there are no more callers than permits, every caller gets one
+/// immediately.
+///
+/// # Readers
+///
+/// Each reader of a key makes the next one slower, so the practical limit is about 1,000 readers.
+///
+/// **In one rare case, a reader's fencing token relies on the clock.** Readers take turns to store their tokens, and a
+/// reader doesn't wait more than 2 ms for one that is paused. If the clock then moves backward, the next writer's token
+/// can be too small.
+///
+/// # Listing holders
+///
+/// **On Linux, `holder` and `holders` ask the kernel**, so a crashed holder is never shown. They change nothing, and
+/// don't disturb other clients. The process ID is valid for the caller, even if the holder runs in a container. If the
+/// caller can't see that process, the ID is 0. `lockctl` verifies the ID in the same way.
+///
+/// **Not every holder can be shown.** Locks of `flock(1)` are read from `/proc/locks`, which in a container only lists
+/// that container's locks. On systems other than Linux, readers are not shown, and a writer is shown as long as a
+/// process with its ID exists.
+///
 /// # Examples
 ///
 /// ```
