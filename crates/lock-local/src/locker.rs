@@ -17,6 +17,12 @@ use crate::{
 /// synchronous code, use [`try_lock_now`](Self::try_lock_now), [`blocking_lock`](Self::blocking_lock) or
 /// [`blocking_try_lock_for`](Self::blocking_try_lock_for). Tasks and threads wait in the same queue.
 ///
+/// Acquiring doesn't get slower with more waiters or holders. A semaphore can have any number of permits. If it has no
+/// more callers than permits, every caller gets one immediately.
+///
+/// Don't pause tokio's clock when you test a semaphore. A background thread passes permits to waiters, so a timeout can
+/// expire before a released permit arrives.
+///
 /// # Examples
 ///
 /// ```
