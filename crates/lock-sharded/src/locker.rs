@@ -36,6 +36,33 @@ use crate::{
 ///
 /// It dereferences to [`Locker`], which has the methods such as `lock`, `try_lock`, `try_lock_for` and `close`.
 ///
+/// To observe a locker, import `Observer` from `lock_sharded::lock_core`. `lock_sharded::Observer` is a different
+/// trait.
+///
+/// # Guarantees
+///
+/// In addition to the [main guarantees](crate#guarantees-and-failovers):
+///
+/// - **A key is free as soon as its release has returned**, even during a migration.
+/// - **No step of a migration depends on clients cooperating.** The servers reject requests that come from an outdated
+///   map, an outdated client, or a migration tool that was presumed dead.
+///
+/// `capabilities()` reports `Notified` and never `Fifo`, because waiters queue again when their slot migrates. It
+/// reports the token order of the weakest cluster.
+///
+/// A token is `epoch << 53 | the cluster's own token`, where the slot's epoch increases with every migration. In epoch
+/// 0, tokens are the same as without sharding.
+///
+/// # Limits
+///
+/// **A lock is lost if its cluster is unreachable for longer than the lease**, whether or not its slot is migrating.
+///
+/// **A semaphore has no queue of its own**, so a waiting process queues for every permit, and the order only applies to
+/// each permit separately. On etcd and ZooKeeper, a waiter that crashes delays all permits for one TTL.
+///
+/// **If a minority of a Redlock cluster loses its data**, those servers stop voting until the longest lease has expired
+/// and every migrated lock has been taken over by its holder. They vote again the next time the cluster is used.
+///
 /// # Examples
 ///
 /// See [`connect`](Self::connect).
