@@ -23,6 +23,14 @@ impl LockGuard {
     /// Nothing renews a detached lock, and nothing notifies you when it expires. It keeps its fencing token. The time
     /// that it spends detached doesn't count toward the [maximum hold time](Options::with_max_hold).
     ///
+    /// # Which guards can be detached
+    ///
+    /// The guards of `with_lock`, `try_with_lock`, `lead`, `lock_all` and `acquire_many` can't be detached.
+    ///
+    /// To detach a permit, call [`into_guard`](crate::Permit::into_guard) first, and send the guard's `key()` to the
+    /// worker. The same works for a scheduled job, but the worker can't record the run as done, so a later `once` runs
+    /// the job again.
+    ///
     /// # Errors
     ///
     /// - [`Lost`](ErrorKind::Lost): the lock was lost before it could be detached.
@@ -80,6 +88,8 @@ impl<B: Backend> Locker<B> {
     /// At most one call succeeds for each `detach`, and success means that the key was never free in between. Both
     /// guarantees require that the server has lost no writes. The result is an ordinary guard, with this locker's TTL
     /// and a larger fencing token. Dropping it releases the lock.
+    ///
+    /// Each `resume` resets the lock's age, so `lockctl ls --older` doesn't find a pipeline that has many short steps.
     ///
     /// # Errors
     ///

@@ -30,6 +30,45 @@ use crate::{
 /// The methods that wait exist only if the backend supports waiting. [`retrying`](Self::retrying) adds them to a
 /// backend that doesn't; [`Retrying`](crate::Retrying) explains what that costs.
 ///
+/// # Guarantees
+///
+/// Each backend's documentation lists the conditions under which these guarantees hold.
+///
+/// - **Mutual exclusion.** [`LockGuard::is_held`] never returns `true` for two guards of a key at the same moment,
+///   unless both are shared locks. Once it has returned `false`, it never returns `true` again.
+/// - **Fencing tokens increase.** An exclusive lock has a larger token than all earlier locks on its key. Two readers
+///   can have the same token.
+/// - **Cancellation leaves nothing behind.** If you drop a future or a guard, or an acquire fails, the locker releases
+///   whatever the server may have granted. It does so in the background, so call [`close`](Self::close) before your
+///   process exits.
+/// - **Your code can block without losing its locks.** A single background thread per process, named `lock-background`,
+///   renews them.
+///
+/// # What is not guaranteed
+///
+/// **A lock can't stop a paused process from writing too late.** Only your database can reject that write, by checking
+/// the [`FencingToken`](crate::FencingToken).
+///
+/// Lockers don't survive a `fork`, so create new ones in the child process.
+///
+/// # Limit on concurrent requests
+///
+/// A locker limits the requests that it has in flight, so that they can't delay its renewals. The limit is 1,024 on
+/// Redis and PostgreSQL, 256 on etcd and ZooKeeper, 128 on MySQL, and 32 on Kubernetes and S3. It applies separately to
+/// calls that wait, to calls that don't, and to releases.
+///
+/// Calls over the limit queue inside your process:
+///
+/// - `lock` and releases stay queued for as long as the server keeps responding.
+/// - `try_lock` stays queued for at most two [request timeouts](crate::Options::with_request_timeout). It then fails
+///   with `Unavailable`, without having sent its request. If other calls have just found its key held, it returns
+///   `None`.
+/// - `lock_timeout` and `try_lock_for` stay queued until their timeout, or for two request timeouts if that is longer.
+/// - `try_acquire`, `try_acquire_for` and `acquire_timeout` stay queued for as long as the calls ahead of them keep
+///   finding free permits.
+///
+/// The limit is per locker, so it doesn't protect a server from too many processes.
+///
 /// # Examples
 ///
 /// ```
@@ -240,9 +279,18 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// - A [transient](Error::is_transient) error is returned once requests have failed for one TTL.
     /// - [`Auth`](ErrorKind::Auth) and [`Unexpected`](ErrorKind::Unexpected) errors are retried for up to 3 seconds.
-    ///   They are returned immediately if the server has never accepted an acquire from this locker. With a
-    ///   [`CredentialProvider`](crate::CredentialProvider), an `Auth` error that lasts longer counts as transient.
     ///   Kubernetes and S3 report both kinds as `Unavailable` for the first minute, if the locker has worked before.
+    ///
+    /// # Rejected credentials
+    ///
+    /// `Auth` and `Unexpected` errors are retried because a server that is restarting can briefly reject valid
+    /// credentials. They are returned immediately if the server has never accepted an acquire from this locker, except
+    /// with an [offline start](crate::Options::with_offline_start). Wrong credentials in `connect` fail immediately.
+    ///
+    /// With a [`CredentialProvider`](crate::CredentialProvider) that has worked before, a rejected password can mean
+    /// that a rotation is in progress. [`Error::is_transient`] returns `true` for such an `Auth` error, and you can
+    /// retry. The same applies if a waiting call is denied a permission after the locker has worked, because its user
+    /// may have been replaced. [`lead`](Self::lead) keeps retrying in that case.
     ///
     /// # Cancel safety
     ///

@@ -40,6 +40,21 @@ impl<B: WaitingBackend> Locker<B> {
     /// The writer is an ordinary [`lock`](Self::lock) on the same key. Once a writer is waiting, new readers wait too,
     /// so a steady stream of readers cannot starve it. A reader that crashes delays a writer for at most one TTL.
     ///
+    /// # Order of readers and writers
+    ///
+    /// Only a writer that holds the key or waits for it keeps new readers out. A failed `try_lock` doesn't, except
+    /// briefly on ZooKeeper. If a waiting writer crashes, Redis and PostgreSQL keep the readers waiting for up to three
+    /// seconds. File locks have weaker guarantees, which `lock-file` describes.
+    ///
+    /// A waiting writer doesn't stop new readers in the following cases. It still never overlaps with them:
+    ///
+    /// - On Redis and PostgreSQL, the writer's process has been paused for a second or more.
+    /// - The writer uses [`retrying`](Self::retrying), which repeats `try_lock` instead of joining the queue.
+    /// - On Redis and PostgreSQL, another reader of the same locker is already waiting ahead of the writer. All waiting
+    ///   readers of a locker acquire the key together. Readers that arrive after that wait for the writer, so it isn't
+    ///   starved.
+    /// - Redis has just restarted. The writer can take a few seconds to reconnect and join the queue again.
+    ///
     /// # Fencing
     ///
     /// If two locks on a key conflict, the later one has the larger [fencing token](LockGuard::fencing_token). Readers
@@ -51,7 +66,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// You cannot upgrade a shared lock or downgrade an exclusive one. A task that holds a shared lock and calls `lock`
     /// on the same key waits for itself forever. So does a task that acquires a second shared lock, if a writer has
-    /// started waiting in between.
+    /// started waiting in between. Inside [`with_lock_shared`](Self::with_lock_shared), both calls log a
+    /// `possible deadlock` warning.
     ///
     /// Unless the backend serves waiters [in order](crate::Waiting::Fifo), a steady stream of writers can starve
     /// readers.

@@ -18,6 +18,8 @@ use crate::{
 /// have. You don't need a tokio runtime: requests and renewals run on this crate's background thread. A
 /// `BlockingLocker` is cheap to clone, and you can share it between threads.
 ///
+/// Listing and breaking locks requires the async API.
+///
 /// # Examples
 ///
 /// ```no_run

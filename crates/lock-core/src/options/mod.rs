@@ -18,6 +18,10 @@ use crate::{
 /// The defaults suit most applications. A lease has a TTL of 10 seconds and is renewed after a third of that time, and
 /// a request times out after a sixth. The settings are validated together when you create a locker.
 ///
+/// With the `serde` feature, you can read the options from a configuration file. The fields are `prefix`, `ttl`,
+/// `max_hold`, `renew_every`, `request_timeout`, `min_validity`, `drift`, `margin`, `direct_handoff`, `name`, `reason`
+/// and `offline_start`, and all of them are optional. Write durations as strings, such as `"30s"` or `"5m"`.
+///
 /// # Examples
 ///
 /// ```
@@ -177,6 +181,9 @@ impl Options {
 
     /// Sets the timeout of a single request. The default is a sixth of the TTL, up to 5 seconds. After a timeout, the
     /// locker tries another server if there is one.
+    ///
+    /// Don't pause tokio's time in a test that uses a real server. Tokio jumps to its next timer while it waits for the
+    /// response, so requests can time out immediately. The error then includes "tokio's time is paused".
     #[must_use]
     pub fn with_request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = Some(timeout);
@@ -221,8 +228,9 @@ impl Options {
     /// during the first two seconds of a wait, or the first third of the TTL if that is shorter, and not to a client
     /// that it has seen disconnect.
     ///
-    /// Turn this off if you use a long TTL and the speed of a handoff doesn't matter. An unresponsive waiter then
-    /// delays the others by about a second at most.
+    /// Turn this off if you use a long TTL and the speed of a handoff doesn't matter, and do so in every application
+    /// that uses the key. An unresponsive waiter then delays the others by about a second at most. `lockctl` always
+    /// turns it off.
     #[must_use]
     pub fn with_direct_handoff(mut self, is_enabled: bool) -> Self {
         self.direct_handoff = is_enabled;

@@ -44,6 +44,8 @@ impl<B: Backend> Locker<B> {
     ///
     /// This is not a rate limiter. As soon as one holder releases its permit, the next one can start.
     ///
+    /// A semaphore and a lock with the same name don't affect each other.
+    ///
     /// # Changing the count
     ///
     /// Processes that use different counts share the permits that they have in common. For example, with counts of 4
@@ -74,15 +76,32 @@ impl<B: Backend> Locker<B> {
 ///
 /// # Performance and fairness
 ///
-/// On a single Redis server, PostgreSQL, etcd and ZooKeeper, each semaphore has one queue. Waiters are served in order
-/// of arrival, and the number of requests per permit doesn't depend on the count. A waiter that crashes delays at most
-/// the permits that it was waiting for, one for each waiting task.
+/// A single Redis server, PostgreSQL, etcd and ZooKeeper 3.6 or later keep one queue per semaphore, and serve it in
+/// order of arrival. Passing a permit to the next waiter takes the same few requests, however many permits there are.
+/// If a process crashes in that queue, each of its waiting tasks can leave one permit unused for a while. This lasts a
+/// few seconds on Redis and PostgreSQL, and up to one TTL on etcd and ZooKeeper.
 ///
 /// `lock-local` keeps such a queue in memory.
 ///
-/// Redlock, Redis Cluster, `lock-sharded` and `lock-file` have no such queue. A client tries one permit after another,
-/// and waits for all of them if they are held, so a handoff costs several requests per permit. That is why these
-/// backends allow only [64 permits](Permit::MAX_SLOTS).
+/// Redlock, Redis Cluster, MySQL, `lock-sharded`, `lock-file` and ZooKeeper 3.5 have no such queue, so a waiting
+/// process queues for every permit, and the order only applies to each permit separately. On MySQL, it joins most of
+/// those queues after a delay. Separate queues have some costs:
+///
+/// - Each handoff takes several requests per permit, which is why these backends allow only
+///   [64 permits](Permit::MAX_SLOTS). Many waiting processes lower the throughput. On Redlock, permits can then stay
+///   idle while clients wait, especially if the clients or servers are short of CPU.
+/// - [`try_acquire`](Self::try_acquire) tries one permit after another, so it can miss a permit that is released after
+///   it was tried, and return `None`. `acquire_timeout` and `try_acquire_for` can exceed their timeout by one round
+///   trip per permit.
+/// - On ZooKeeper 3.5, and with `lock-sharded` on etcd or ZooKeeper, a waiter that crashes delays all permits for one
+///   TTL.
+/// - ZooKeeper 3.5 reports a limit of 1,000 permits. With more than 64, an acquire fails with `Unsupported` when it has
+///   to wait.
+///
+/// # Testing
+///
+/// Don't pause tokio's time when you test a semaphore. A background thread passes permits to waiters, so a timeout can
+/// expire before a released permit arrives.
 #[doc(alias = "semaphore")]
 pub struct Permits<B = AnyBackend> {
     locks: Locker<B>,
@@ -95,7 +114,8 @@ impl<B: Backend> Permits<B> {
     /// caller.
     ///
     /// Concurrent calls on one locker share their requests while all permits are held, so this is a cheap way to shed
-    /// load.
+    /// load. A call still sees the permits that were released before it started, with exceptions that `lock-setnx` and
+    /// `lock-postgres` describe, and on backends [without a queue](Permits#performance-and-fairness).
     ///
     /// On `lock-kube` and `lock-object`, if no permit is free, this can wait for one TTL to take over from a crashed
     /// holder, like [`Locker::try_lock`].

@@ -45,6 +45,9 @@ impl<B: WaitingBackend> Locker<B> {
     /// To step down, drop the future. The next leader then takes over immediately instead of waiting for the lease to
     /// expire. If your process is about to exit, also call [`close`](Self::close), which waits for the release.
     ///
+    /// If you run `lead` in a spawned task, await that task after you call `abort`, and only then call `close`.
+    /// Otherwise the process can exit before the task has released the lock, and there is no leader for up to one TTL.
+    ///
     /// # Leaders can overlap
     ///
     /// Cancellation only happens at an `.await`, and it does not stop threads or tasks that `work` has spawned. An old

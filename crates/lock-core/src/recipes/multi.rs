@@ -17,7 +17,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// The keys are always acquired in sorted order, so two calls to `lock_all` cannot deadlock each other. Each key
     /// takes its own round trip. While the call waits for one key, it already holds the earlier ones, and other clients
-    /// have to wait for those.
+    /// have to wait for those. If you need many keys, use a single key that covers all of them instead.
     ///
     /// You can still deadlock if you call this while holding another lock. To avoid that, acquire all keys in one call,
     /// or use [`lock_all_timeout`](Self::lock_all_timeout).

@@ -72,8 +72,12 @@ impl<B: WaitingBackend> Locker<B> {
     /// # Nested locks
     ///
     /// `work` can lock other keys. It must not lock `key` again, because locks are not reentrant and it would wait for
-    /// itself forever. Such a call immediately logs a `possible deadlock` warning, unless it comes from a task that
-    /// `work` has spawned, or uses a locker that was connected separately.
+    /// itself forever. Such a call immediately logs a `possible deadlock` warning, unless it comes from a task or
+    /// thread that `work` has spawned, or uses a locker that was connected separately.
+    ///
+    /// There is also no warning if you hold a guard yourself without [`LockGuard::run`], because you may have moved it
+    /// to another task. In that case, some backends, including Redis and PostgreSQL, log a hint at level `INFO` after
+    /// two to three TTLs.
     ///
     /// If the outer lock is lost, `work` is cancelled, and any locks that it holds are released in the background. This
     /// method doesn't wait for those releases. Call [`close`](Self::close) before your process exits, or the inner keys

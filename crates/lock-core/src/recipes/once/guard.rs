@@ -41,7 +41,10 @@ impl RunGuard {
     /// If `work` fails or panics, the lock is still released before this method returns. The run stays pending, unless
     /// it is an [at-most-once](super::Run::start_at_most_once) run or `work` has marked it as done. The
     /// [history](super::RunHistory::failed) shows the failure, but not the error's text, which could contain a secret.
-    /// Reaching the maximum hold time is recorded as a failure too. After any other loss, nothing can be recorded.
+    /// After a lost lock, nothing can be recorded, except if the cause is the maximum hold time.
+    ///
+    /// A job that reaches the [maximum hold time](crate::Options::with_max_hold) is recorded as failed, even if it
+    /// finishes later. Raise the limit, because every retry is likely to fail in the same way.
     ///
     /// To store an outcome of your own, call [`mark_done`](Self::mark_done) or [`mark_failed`](Self::mark_failed) at
     /// the end of `work`. After `mark_failed`, the run isn't recorded as done even if `work` returns `Ok`.

@@ -156,6 +156,9 @@ impl Run {
 
     /// Selects the run that is due at `time` instead of reading this machine's clock. Use this in tests, or if your
     /// scheduler passes the scheduled time to the job.
+    ///
+    /// Tokio doesn't pause or advance the system clock. To test several periods, select each run with this method, as
+    /// in `Run::every(DAY).at(start + 2 * DAY)`.
     #[must_use]
     pub fn at(self, time: SystemTime) -> Self {
         Self { now: Some(time), ..self }
