@@ -126,8 +126,8 @@ fn build_rustdoc_json(root: &Path, packages: &[Package]) -> Result<PathBuf> {
 /// Writes a copy of a rustdoc JSON file without `#[doc(hidden)]`, and returns its path.
 ///
 /// cargo-semver-checks treats hidden items as private, so it rejects hiding an item and allows removing a hidden one.
-/// We need the opposite, because only the removal stops programs from compiling. `__private` stays hidden, so its items
-/// are free to change.
+/// We need the opposite, because only the removal stops programs from compiling. Names that start with two
+/// underscores, such as `__private`, stay hidden, so they are free to change.
 fn unhidden_copy(file: &Path) -> Result<PathBuf> {
     let json = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let json = unhide(&json).with_context(|| format!("cannot parse {}", file.display()))?;
@@ -139,7 +139,8 @@ fn unhidden_copy(file: &Path) -> Result<PathBuf> {
 fn unhide(json: &[u8]) -> Result<String> {
     let mut docs: Value = serde_json::from_slice(json)?;
     let items = docs.get_mut("index").and_then(Value::as_object_mut).context("it has no index")?;
-    for item in items.values_mut().filter(|item| item["name"] != "__private") {
+    let is_private = |item: &Value| item["name"].as_str().is_some_and(|name| name.starts_with("__"));
+    for item in items.values_mut().filter(|item| !is_private(item)) {
         let attributes =
             item.get_mut("attrs").and_then(Value::as_array_mut).context("an item has no attrs")?;
         // Older versions of rustdoc write an attribute as a string, and newer ones as `{"other": string}`.

@@ -7,6 +7,7 @@ mod layers;
 mod links;
 mod messages;
 mod packages;
+mod readmes;
 mod server_versions;
 mod skeleton;
 mod sources;
@@ -19,7 +20,7 @@ use walkdir::{DirEntry, WalkDir};
 
 use crate::util::workspace;
 
-const CHECKS: [fn(&Tree) -> Vec<Violation>; 10] = [
+const CHECKS: [fn(&Tree) -> Vec<Violation>; 11] = [
     sources::check,
     cycles::check,
     layers::check,
@@ -28,6 +29,7 @@ const CHECKS: [fn(&Tree) -> Vec<Violation>; 10] = [
     documents::check,
     commands::check,
     links::check,
+    readmes::check,
     messages::check,
     server_versions::check,
 ];
@@ -173,7 +175,7 @@ mod tests {
             ("crates/lock-a/src/lib.rs", lib),
             ("docs/errors.md", "| message |\n| `is_there` |\n"),
             ("docs/runbook.md", "| log event |\n| `is_there` |\n"),
-            ("docs/operations.md", &versions),
+            ("docs/choosing.md", &versions),
         ];
         let merged =
             valid.iter().filter(|(path, _)| !files.iter().any(|(other, _)| path == other)).chain(files);

@@ -68,7 +68,7 @@ impl Fixture for RedlockFixture {
                 // The AOF survives a killed process even without fsync, so no test has to wait for the disk.
                 let redis = || {
                     let redis = Redis::builder().persistence(Persistence::Aof).config("appendfsync", "no");
-                    logins::on_redis(redis, "# Redlock permissions")
+                    logins::on_redis(redis, logins::REDLOCK_README)
                 };
                 let servers = (0..SERVERS).map(|_| redis().start()).collect::<Result<Vec<_>>>()?;
                 let urls = servers.iter().map(Redis::url).collect();

@@ -38,6 +38,6 @@ pub(crate) fn unsupported_if_rejected(error: Error) -> Error {
         return error;
     }
     let message = "the server rejected the queue that a semaphore with more than 64 permits needs; grant the \
-                   permissions that docs/operations.md lists, and allow scripts to use undeclared keys";
+                   permissions that lock-setnx's README lists, and allow scripts to use undeclared keys";
     Error::new(ErrorKind::Unsupported, message).with_source(error).without_effect()
 }

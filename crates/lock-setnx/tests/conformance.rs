@@ -100,7 +100,7 @@ impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECO
             Some(urls) => (Vec::new(), urls[0].clone()),
             None => {
                 let redis = Redis::builder().persistence(Persistence::AofAlways);
-                let servers = logins::on_redis(redis, "# Redis permissions").start_with_replicas(REPLICAS)?;
+                let servers = logins::on_redis(redis, logins::SETNX_README).start_with_replicas(REPLICAS)?;
                 let url = servers[0].url();
                 (servers, url)
             }

@@ -1,3 +1,4 @@
+#![doc = lock_core::__manual_links!()]
 #![doc = include_str!("../README.md")]
 
 mod deprecated;

@@ -58,7 +58,7 @@ pub(crate) struct Unpacked {
     pub(crate) path: PathBuf,
 }
 
-/// The tested releases. `tidy` checks that docs/operations.md lists the same ones.
+/// The tested releases. `tidy` checks that docs/choosing.md lists the same ones.
 pub(crate) const RELEASES: &[Release] = &[
     Release {
         missing_feature: Some(("TLS", "tls_")),

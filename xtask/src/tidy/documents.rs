@@ -101,7 +101,8 @@ fn check_rustdoc_syntax(file: &File) -> impl Iterator<Item = Violation> {
 
 /// Returns whether a link points to a Rust item rather than a file or URL. `link` is the text after its opening.
 fn is_intra_doc_link(link: &str) -> bool {
-    let target = link.split_once("`]").and_then(|(_, after)| after.strip_prefix('(')?.split(')').next());
+    let after = link.split_once("`]").map(|(_, after)| after);
+    let target = after.and_then(|after| after.strip_prefix(['(', '['])?.split([')', ']']).next());
     !target.is_some_and(|target| target.contains(['/', '.', '#']))
 }
 

@@ -35,7 +35,7 @@ fn find_problem(tree: &Tree, document: &File, link: &str) -> Option<String> {
 }
 
 /// Resolves a `link` in `document` to a path relative to the workspace root.
-fn resolve(document: &str, link: &str) -> String {
+pub(super) fn resolve(document: &str, link: &str) -> String {
     let mut parts: Vec<_> = document.split('/').collect();
     parts.pop();
     for part in link.split('/') {

@@ -4,12 +4,12 @@ use super::{Tree, Violation};
 use crate::setup;
 
 /// The page that lists the tested server versions.
-const OPERATIONS: &str = "docs/operations.md";
+const PAGE: &str = "docs/choosing.md";
 
 /// Compares the page with the versions that `cargo xtask conformance --servers` tests.
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let expected = setup::tested_versions();
-    let page = tree.require(OPERATIONS);
+    let page = tree.require(PAGE);
     if page.text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&expected) {
         return Vec::new();
     }
@@ -22,6 +22,6 @@ mod tests {
 
     #[test]
     fn a_page_with_other_versions_is_reported() {
-        assert_eq!(violations_in(&[("docs/operations.md", "Redis 2.8")]), ["docs/operations.md:1"]);
+        assert_eq!(violations_in(&[("docs/choosing.md", "Redis 2.8")]), ["docs/choosing.md:1"]);
     }
 }

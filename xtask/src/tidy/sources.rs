@@ -9,7 +9,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();
     for file in tree.files.iter().filter(|file| file.path.ends_with(".rs")) {
         let mut add = |line, advice: &str| violations.push(file.violation(line, advice));
-        if !["//! ", "#![doc = include_str!("].iter().any(|start| file.text.starts_with(start)) {
+        if !["//! ", "#![doc = "].iter().any(|start| file.text.starts_with(start)) {
             add(1, "start the file with a `//!` comment that says what it is for");
         }
         let mut is_test = file.path.split('/').any(|part| part == "tests" || part == "tests.rs");

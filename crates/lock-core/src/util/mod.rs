@@ -6,6 +6,7 @@ pub(crate) mod expiring_map;
 pub(crate) mod first_warning;
 pub(crate) mod future;
 pub(crate) mod log_throttle;
+mod manual_links;
 pub(crate) mod mutex;
 pub(crate) mod paused_time;
 pub(crate) mod precompiled;

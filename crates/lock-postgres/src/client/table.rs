@@ -349,7 +349,7 @@ impl Table {
             tracing::warn!(
                 server = self.server,
                 "created the table lock_lease in schema \"public\", where migration tools may reject or drop it; \
-                 to move it, follow \"Move existing locks\" in docs/postgres.md"
+                 to move it, follow \"Move existing locks\" in lock-postgres's README"
             );
         }
         if !state.other_schemas.is_empty() {

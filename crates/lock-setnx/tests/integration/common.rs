@@ -64,9 +64,9 @@ pub(crate) fn disconnect_user(redis: &Redis) -> Result<()> {
     redis.command(&["CLIENT", "KILL", "USER", "clerk"]).map(drop)
 }
 
-/// Creates the user `user` with the permissions in docs/operations.md, and returns the address with its credentials.
+/// Creates the user `user` with the permissions in the README, and returns the address with its credentials.
 pub(crate) fn with_documented_user(redis: &Redis) -> Result<String> {
-    let command = format!("ACL SETUSER {}", logins::redis_user("# Redis permissions", "lock"));
+    let command = format!("ACL SETUSER {}", logins::redis_user(logins::SETNX_README, "lock"));
     redis.command(&command.split_whitespace().collect::<Vec<&str>>())?;
     Ok(format!("{}:{}@{}", logins::USER, logins::PASSWORD, redis.address()))
 }

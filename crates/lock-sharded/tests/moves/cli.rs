@@ -67,9 +67,9 @@ async fn urls_support_tls_and_report_unknown_parameters() -> Result<()> {
 
 #[test]
 fn documented_commands_parse() -> Result<()> {
-    let page = include_str!("../../../../docs/sharding.md");
+    let page = include_str!("../../README.md");
     let commands: Vec<_> = page.lines().flat_map(|line| line.split("lock-shards ").skip(1)).collect();
-    ensure!(commands.len() > 5, "found too few commands in docs/sharding.md");
+    ensure!(commands.len() > 5, "found too few commands in the README");
     for command in commands.into_iter().filter_map(|command| command.split('`').next()) {
         let mut program = Command::new(env!("CARGO_BIN_EXE_lock-shards"));
         let output = program.args(command.split_whitespace()).arg("--help").output()?;

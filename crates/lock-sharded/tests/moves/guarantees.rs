@@ -7,7 +7,7 @@ use lock_conformance::format::assert_documented;
 use lock_core::backend::{BootInstant, with_background};
 use lock_sharded::{Epoch, ErrorKind, LossReason, Mover, Options, ShardMap, ShardedLocker, Step};
 use rand::RngExt;
-use test_cluster::{Behaviour, Direction, Proxy, Redis, scaled};
+use test_cluster::{Behaviour, Direction, Proxy, Redis, logins, scaled};
 use tokio::{
     runtime::{Handle, Runtime},
     task::{block_in_place, spawn},
@@ -293,14 +293,14 @@ async fn migration_tolerates_data_loss_on_a_redlock_minority() -> Result<()> {
     deployment.assert_open_on("b").await
 }
 
-/// The ACL rules in `docs/operations.md` are sufficient for locking and migration.
+/// The ACL rules in the READMEs are sufficient for locking and migration.
 async fn documented_permissions_are_sufficient() -> Result<()> {
-    const PAGE: &str = include_str!("../../../../docs/operations.md");
+    const PAGE: &str = include_str!("../../README.md");
     let extra_acl = PAGE.split_once("`lock-sharded` also needs `").and_then(|(_, rest)| rest.split_once('`'));
     let extra_acl =
         format!("ACL SETUSER clerk {}", extra_acl.context("sharding permissions are not documented")?.0);
-    for (heading, kind) in [("# Redis permissions", Kind::Redis), ("# Redlock permissions", Kind::Redlock)] {
-        let permissions = PAGE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1));
+    for (readme, kind) in [(logins::SETNX_README, Kind::Redis), (logins::REDLOCK_README, Kind::Redlock)] {
+        let permissions = readme.split("## Permissions").nth(1).and_then(|rest| rest.split("```").nth(1));
         let permissions = permissions.context("the permissions are not documented")?;
         let start = || {
             let servers = Servers::start(kind)?;

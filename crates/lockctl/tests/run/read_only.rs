@@ -1,7 +1,7 @@
 //! `ls`, `show` and `runs` work as the read-only user that the manual documents for each backend.
 
 use anyhow::{Context, Result};
-use test_cluster::{Postgres, Redis, ZooKeeper};
+use test_cluster::{Postgres, Redis, ZooKeeper, logins};
 
 use crate::fixture::Fixture;
 
@@ -15,8 +15,8 @@ fn assert_queries_work(url: String, reader_url: &str) -> Result<()> {
 /// Creates a user with the ACL rules that follow each of `phrases` in the manual, and returns its URL.
 fn redis_user(redis: &Redis, phrases: &[&str]) -> Result<String> {
     for phrase in phrases {
-        let (_, rest) =
-            include_str!("../../../../docs/operations.md").split_once(phrase).context("no such phrase")?;
+        let readmes = [logins::SETNX_README, logins::REDLOCK_README];
+        let (_, rest) = readmes.iter().find_map(|page| page.split_once(phrase)).context("no such phrase")?;
         let rules = rest.split('`').nth(1).context("no rules")?.split_whitespace();
         redis.command(
             &["ACL", "SETUSER", "monitor", "on", ">secret"].into_iter().chain(rules).collect::<Vec<_>>(),

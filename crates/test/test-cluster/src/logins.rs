@@ -1,5 +1,5 @@
 //! Credentials for test clients. If `LOCK_TEST_LOGINS` is set, clients authenticate as a user who has exactly the
-//! permissions that docs/operations.md lists. Otherwise, these functions have no effect.
+//! permissions that the backend's README lists. Otherwise, these functions have no effect.
 
 use std::env;
 
@@ -7,7 +7,7 @@ use anyhow::{Result, bail, ensure};
 
 use crate::{RedisBuilder, given, resp::Value};
 
-/// The user name, which matches docs/operations.md.
+/// The user name, which matches the READMEs.
 pub const USER: &str = "clerk";
 /// The user's password.
 pub const PASSWORD: &str = "secret";
@@ -15,7 +15,10 @@ pub const PASSWORD: &str = "secret";
 /// Matches the prefixes that a [`Front`](given::Front) generates.
 const FRONT_PREFIXES: &str = "test-*";
 
-const OPERATIONS_GUIDE: &str = include_str!("../../../../docs/operations.md");
+/// The README of `lock-setnx`, which lists its permissions.
+pub const SETNX_README: &str = include_str!("../../../lock-setnx/README.md");
+/// The README of `lock-redlock`, which lists its permissions.
+pub const REDLOCK_README: &str = include_str!("../../../lock-redlock/README.md");
 
 /// Returns the value of `LOCK_TEST_LOGINS`, which is the type of auth token that etcd issues: `simple` or `jwt`.
 #[must_use]
@@ -23,17 +26,16 @@ pub fn tokens() -> Option<String> {
     env::var("LOCK_TEST_LOGINS").ok().filter(|tokens| !tokens.is_empty())
 }
 
-/// Adds the user to a Redis server, with the permissions that docs/operations.md lists under `heading`.
-pub fn on_redis(redis: RedisBuilder, heading: &str) -> RedisBuilder {
-    if tokens().is_some() { redis.config("user", redis_user(heading, FRONT_PREFIXES)) } else { redis }
+/// Adds the user to a Redis server, with the permissions that `readme` lists.
+pub fn on_redis(redis: RedisBuilder, readme: &str) -> RedisBuilder {
+    if tokens().is_some() { redis.config("user", redis_user(readme, FRONT_PREFIXES)) } else { redis }
 }
 
-/// Returns the name of the user and the ACL rules that docs/operations.md lists under `heading`, for the keys under
-/// `prefix`.
+/// Returns the name of the user and the ACL rules that `readme` lists, for the keys under `prefix`.
 #[must_use]
-pub fn redis_user(heading: &str, prefix: &str) -> String {
+pub fn redis_user(readme: &str, prefix: &str) -> String {
     let commands =
-        OPERATIONS_GUIDE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
+        readme.split("## Permissions").nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
     let permissions = commands.lines().filter_map(|line| line.strip_prefix("ACL SETUSER clerk "));
     format!("{USER} {}", permissions.collect::<Vec<_>>().join(" ").replace("lock:", &format!("{prefix}:")))
 }
@@ -55,7 +57,7 @@ pub fn check_permissions(url: &str) -> Result<()> {
         for entry in denials {
             let Value::Array(fields) = entry else { bail!("an ACL log entry is not an array") };
             let fields = fields.iter().map(Value::text).collect::<Vec<_>>().join(" ");
-            ensure!(fields.contains(" config"), "docs/operations.md is missing a permission: {fields}");
+            ensure!(fields.contains(" config"), "the README is missing a permission: {fields}");
         }
     }
     Ok(())
@@ -63,12 +65,12 @@ pub fn check_permissions(url: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FRONT_PREFIXES, redis_user};
+    use super::{FRONT_PREFIXES, REDLOCK_README, SETNX_README, redis_user};
 
     #[test]
-    fn operations_guide_lists_redis_permissions() {
-        for heading in ["# Redis permissions", "# Redlock permissions"] {
-            let user = redis_user(heading, FRONT_PREFIXES);
+    fn readmes_list_redis_permissions() {
+        for readme in [SETNX_README, REDLOCK_README] {
+            let user = redis_user(readme, FRONT_PREFIXES);
             assert!(user.starts_with("clerk on >secret ~test-*:* resetchannels &test-*:* +info "), "{user}");
         }
     }

@@ -17,8 +17,8 @@ pub(crate) fn create(lab: &Lab<'_>) -> Result<AgentOptions> {
     let servers = lab.servers;
     let mut options = AgentOptions::default();
     match lab.backend {
-        Backend::Setnx => on_redis(servers, "# Redis permissions")?,
-        Backend::Redlock => on_redis(servers, "# Redlock permissions")?,
+        Backend::Setnx => on_redis(servers, logins::SETNX_README)?,
+        Backend::Redlock => on_redis(servers, logins::REDLOCK_README)?,
         Backend::Etcd => servers.get::<EtcdCluster>()?[0].add_user("clerk", "READWRITE")?,
         Backend::Zk => {
             set_zookeeper_acl(servers, Permission::CREATE | Permission::DELETE | Permission::READ)?
@@ -38,8 +38,8 @@ pub(crate) fn run_on_redis(servers: &Servers, command: &str) -> Result<()> {
     servers.get::<Vec<Redis>>()?.iter().try_for_each(|redis| redis.command(&words).map(drop))
 }
 
-fn on_redis(servers: &Servers, heading: &str) -> Result<()> {
-    run_on_redis(servers, &format!("ACL SETUSER {}", logins::redis_user(heading, "lock")))
+fn on_redis(servers: &Servers, readme: &str) -> Result<()> {
+    run_on_redis(servers, &format!("ACL SETUSER {}", logins::redis_user(readme, "lock")))
 }
 
 /// Sends a request to etcd's JSON gateway as root.
@@ -71,7 +71,7 @@ fn on_postgres(server: &Postgres) -> Result<String> {
 }
 
 pub(crate) fn grant_on_postgres(server: &Postgres) -> Result<()> {
-    let commands = documented_permissions(include_str!("../../../../../docs/postgres.md"))?;
+    let commands = documented_permissions(include_str!("../../../../lock-postgres/README.md"))?;
     let grants: Vec<&str> = commands.split('\'').filter(|part| part.starts_with("GRANT ")).collect();
     server.sql(&grants.join(";")).map(drop)
 }

@@ -1,4 +1,4 @@
-//! The procedures under "Planned maintenance" in docs/runbook.md, none of which may cost a lock.
+//! The procedures under "Maintenance" in the backends' READMEs, none of which may cost a lock.
 
 use std::time::Duration;
 

@@ -227,7 +227,12 @@ impl Parameters {
             }
             if UNSUPPORTED.iter().any(|(unsupported, _)| unsupported == name) && !value.is_empty() {
                 let label: String = self.label(name);
-                return Err(invalid(&format!("{label} is not supported; remove it to connect without it")));
+                let advice = match name.as_str() {
+                    // The service usually names the host, so only removing it would select another server.
+                    "service" => "replace it with the parameters from the service file",
+                    _ => "remove it to connect without it",
+                };
+                return Err(invalid(&format!("{label} is not supported; {advice}")));
             }
             if name != "password" {
                 let text = str::from_utf8(value).map_err(|_| self.invalid(name, "valid UTF-8"))?;
