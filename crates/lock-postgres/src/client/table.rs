@@ -214,7 +214,12 @@ impl Table {
         let installs = self.setup == Setup::Automatic
             && (state.functions().is_none() || is_outdated && state.may_create);
         if installs {
-            self.install(connection, &state, &pause).await?;
+            let installed = self.install(connection, &state, &pause).await;
+            if is_lost && matches!(installed, Err(Failure::Permanent(_))) {
+                // Every check finds the same loss until an administrator has repaired the table.
+                warn_once(&self.server, &self.loss_message("this user cannot repair it"));
+            }
+            installed?;
         } else if is_lost {
             connection.execute(&pause).await?;
         }
@@ -411,10 +416,14 @@ impl Table {
             None if is_lost => "the locks that were held at that time are lost".to_owned(),
             _ => return,
         };
-        tracing::warn!(
-            server,
+        tracing::warn!(server, "{}", self.loss_message(&consequence));
+    }
+
+    fn loss_message(&self, consequence: &str) -> String {
+        let schema: &str = &self.schema;
+        format!(
             "the lock table in schema {schema:?} was dropped, emptied or restored while it was in use; {consequence}"
-        );
+        )
     }
 }
 

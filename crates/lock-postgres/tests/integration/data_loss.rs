@@ -50,6 +50,27 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_that_cannot_repair_the_table_warns_once_about_its_loss() -> Result<()> {
+    lock_conformance::log::capture();
+    let postgres = Postgres::start()?;
+    postgres.sql(&setup_sql("dropped"))?;
+    postgres.sql(
+        "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA dropped TO app; \
+         GRANT SELECT, INSERT, UPDATE, DELETE ON dropped.lock_lease TO app",
+    )?;
+    let locks =
+        PostgresLocker::connect(url_for_user(&postgres, "app") + "?schema=dropped", long_ttl()).await?;
+    locks.lock(KEY).await?.release().await?;
+    postgres.sql("DROP TABLE dropped.lock_lease")?;
+    for _ in 0..2 {
+        assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "has no lock table");
+    }
+    let warnings = lock_conformance::log::warnings_containing("\"dropped\" was dropped, emptied or restored");
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_starts_the_pause_and_a_monitor_does_not() -> Result<()> {
     let postgres = Postgres::start()?;
     let holder = connect(&postgres, long_ttl().with_renew_every(Duration::from_millis(50))).await?;
