@@ -149,7 +149,7 @@ pub(super) async fn serve(
 enum Event {
     /// The permit that was offered has been locked.
     Acquired(PermitOffer, LockGuard),
-    /// The permit that was offered is still held, so the ticket needs another offer.
+    /// The offer hasn't led to a permit, so its ticket needs another one if it is still active.
     Refused(PermitOffer),
     /// The server has responded to the tickets that were `sent`.
     Updated {

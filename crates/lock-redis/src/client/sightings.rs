@@ -91,8 +91,8 @@ impl Sightings {
         self.complete_at = (has_majority && listed.len() == offsets.connections()).then(BootInstant::now);
     }
 
-    /// Makes the next round list all replicas, unless `ROLE` reports as many as this round has `listed`. A round that
-    /// has listed none is compared with the known ones. Returns whether the numbers agree.
+    /// Makes the next round list all replicas, unless `ROLE` reports as many as this round has `listed`. Without a
+    /// listing, compares with the known connections. Returns whether the numbers agree.
     pub(super) fn check_count(&mut self, offsets: &Offsets, listed: Option<&[Listed]>) -> bool {
         let agrees = offsets.connections() == listed.map_or(self.by_id.len(), <[Listed]>::len);
         if !agrees {
