@@ -12,7 +12,7 @@ use crate::{address::Address, credentials::invalid_input, protocol::Protocol, sc
 const NO_FILE_PASSWORD: &str = "file locks don't use a password; remove it";
 
 impl Address {
-    /// Parses a URL.
+    /// Parses a URL, without using the network.
     ///
     /// # Errors
     ///

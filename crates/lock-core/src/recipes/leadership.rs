@@ -71,6 +71,7 @@ impl Leadership {
     }
 
     /// Returns the current term with its fencing token, or `None` if this process is not the leader.
+    /// This sends no request.
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         self.0.borrow().clone().filter(Term::is_held)
