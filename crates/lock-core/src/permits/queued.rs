@@ -152,10 +152,8 @@ enum Event {
     /// The offer hasn't led to a permit, so its ticket needs another one if it is still active.
     Refused(PermitOffer),
     /// The server has responded to the tickets that were `sent`.
-    Updated {
-        sent: Vec<Ticket>,
-        offers: Vec<PermitOffer>,
-    },
+    Updated { sent: Vec<Ticket>, offers: Vec<PermitOffer> },
+    /// The backend has sent offers by itself, or wants an update.
     Notified(Vec<PermitOffer>),
     /// A caller has arrived or left.
     CallersChanged,
@@ -163,19 +161,14 @@ enum Event {
 
 /// What to do with an offer.
 enum Plan {
+    /// Do nothing, because the ticket has no use for this offer.
     Ignore,
     /// Try to lock the permit without waiting for it.
-    Try {
-        after: Duration,
-    },
+    Try { after: Duration },
     /// Wait for the permit, whose secondary lock an old client may hold. If that takes long, also ask for another one.
-    WaitForKey {
-        refuse_after: Duration,
-    },
+    WaitForKey { refuse_after: Duration },
     /// Ask for another permit, because this locker is already waiting for this one.
-    Refuse {
-        after: Duration,
-    },
+    Refuse { after: Duration },
 }
 
 /// A timer of zero would still wait for the next tick.
