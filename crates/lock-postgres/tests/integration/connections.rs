@@ -217,7 +217,8 @@ async fn a_request_never_runs_the_statement_of_another_client() -> Result<()> {
     for types in ["text[], text[]".to_owned(), format!("text[], text[], {other_signature}")] {
         for is_busy in [false, true] {
             let postgres = Postgres::start()?;
-            let pool = undetected_pooler(&postgres, &["default_pool_size = 1"])?;
+            // With its small default buffer, PgBouncer splits pipelined requests, and the load would fail with errors.
+            let pool = undetected_pooler(&postgres, &["default_pool_size = 1", "pkt_buf = 1048576"])?;
             let locks = PostgresLocker::connect(pool.url(), long_ttl()).await?;
             let names = || sql(&pool.url(), &format!("SELECT name {RELEASES}"));
             if is_busy {
