@@ -297,18 +297,13 @@ async fn migration_tolerates_data_loss_on_a_redlock_minority() -> Result<()> {
 async fn documented_permissions_are_sufficient() -> Result<()> {
     const PAGE: &str = include_str!("../../README.md");
     let extra_acl = PAGE.split_once("`lock-sharded` also needs `").and_then(|(_, rest)| rest.split_once('`'));
-    let extra_acl =
-        format!("ACL SETUSER clerk {}", extra_acl.context("sharding permissions are not documented")?.0);
+    let (extra_acl, _) = extra_acl.context("sharding permissions are not documented")?;
     for (readme, kind) in [(logins::SETNX_README, Kind::Redis), (logins::REDLOCK_README, Kind::Redlock)] {
-        let permissions = readme.split("## Permissions").nth(1).and_then(|rest| rest.split("```").nth(1));
-        let permissions = permissions.context("the permissions are not documented")?;
+        let command = format!("ACL SETUSER {} {extra_acl}", logins::redis_user(readme, "lock"));
+        let command: Vec<&str> = command.split_whitespace().collect();
         let start = || {
             let servers = Servers::start(kind)?;
-            let commands =
-                permissions.lines().filter(|line| line.starts_with("ACL SETUSER ")).chain([&*extra_acl]);
-            for command in commands.map(|command| command.split_whitespace().collect::<Vec<_>>()) {
-                servers.redis().iter().try_for_each(|redis| redis.command(&command).map(drop))?;
-            }
+            servers.redis().iter().try_for_each(|redis| redis.command(&command).map(drop))?;
             let urls =
                 servers.redis().iter().map(|redis| format!("redis://clerk:secret@{}", redis.address()));
             anyhow::Ok((kind.address(&urls.collect::<Vec<_>>().join(",")), servers))
