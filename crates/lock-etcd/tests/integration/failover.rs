@@ -114,10 +114,13 @@ async fn holder_keeps_its_connection_until_there_is_a_new_one() -> Result<()> {
 
 #[tokio::test]
 async fn blocked_application_causes_no_failover() -> Result<()> {
-    let (_etcd, [_first, second], locks) = two_endpoints(short_timeout()).await?;
+    let (_etcd, [first, second], locks) = two_endpoints(short_timeout()).await?;
     let before = second.connections();
     let mut request = pin!(locks.holder("a"));
+    // If this thread is preempted, the poll could otherwise find the response.
+    first.set(ToClient, Stall);
     ensure!(poll_once(request.as_mut()).is_pending());
+    first.set(ToClient, Pass);
     // why: this simulates a computation that lasts for the whole request timeout
     thread::sleep(scaled(Duration::from_secs(6)));
     let _ = request.await;

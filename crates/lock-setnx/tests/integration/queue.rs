@@ -245,7 +245,10 @@ async fn waiter_recovers_from_a_lost_notification() -> Result<()> {
     let is_subscribed = || Ok(redis.command(&["ZRANGE", &queue, "0", "0"])?.texts().concat().contains('!'));
     becomes("a subscribed waiter", true, is_subscribed).await;
     let mut waiter = task::spawn(unconstrained(locks.lock(KEY)));
-    assert!(waiter.poll().is_pending(), "the response has not arrived yet");
+    // If this poll got the response, the waiter would start listening before the connection is lost.
+    proxy.set(ToClient, Stall);
+    assert!(waiter.poll().is_pending());
+    proxy.set(ToClient, Pass);
     wait_for_queue_len(&redis, 1).await;
     proxy.reject_connections(true);
     redis.command(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
