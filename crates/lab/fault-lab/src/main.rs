@@ -98,6 +98,13 @@ fn run(args: Args) -> Result<bool> {
         // Their servers are an optional download, so they have to be requested.
         scenarios.retain(|scenario| !matches!(scenario.backend, Backend::Kube | Backend::S3));
     }
+    for backend in &backends {
+        ensure!(
+            scenarios.iter().any(|scenario| scenario.backend == *backend),
+            "no scenario matches for {backend}; choose one from `cargo xtask faults --list --backend {backend}`, and \
+             select it with --fault"
+        );
+    }
     ensure!(!scenarios.is_empty(), "no scenario matches; run `cargo xtask faults --list` to see them all");
     if args.list {
         println!("{}", report::list(&scenarios));
@@ -140,4 +147,19 @@ fn soak(backends: &[Backend], time: Duration, seed: u64, out: &Path) -> Result<b
     }
     report::write(&all, seed, &lines.join("\n"), out)?;
     Ok(all_held)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_selected_backend_without_scenarios_is_an_error() -> Result<()> {
+        let args = json!({ "backend": ["setnx", "kube"], "fault": [1], "list": true, "out": "" });
+        let error = run(serde_json::from_value(args)?).expect_err("fault 1 doesn't apply to kube");
+        assert!(error.to_string().contains("no scenario matches for kube"), "{error}");
+        Ok(())
+    }
 }
