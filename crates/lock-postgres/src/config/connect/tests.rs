@@ -106,6 +106,7 @@ fn errors_name_the_problem_but_not_the_password() {
         ("Server=a;Password=secret", ".NET format"),
         ("host=a,b,c port=1,2", "don't match"),
         ("host=a require_auth=scram-sha-256", "`require_auth` is not supported"),
+        ("host=a service=billing", "replace it with the parameters from the service file"),
         ("host=a gssencmode=require", "`gssencmode` must be"),
         ("host=a sslrootcert=system sslmode=require", "`sslmode` must be verify-full"),
     ] {
