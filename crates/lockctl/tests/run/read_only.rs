@@ -28,7 +28,8 @@ fn redis_user(redis: &Redis, phrases: &[&str]) -> Result<String> {
 #[test]
 fn on_redis() -> Result<()> {
     let redis = Redis::start()?;
-    assert_queries_work(redis.url(), &redis_user(&redis, &[MONITOR])?)
+    // The README recommends a database of its own for the locks.
+    assert_queries_work(redis.url() + "/2", &(redis_user(&redis, &[MONITOR])? + "/2"))
 }
 
 #[test]
