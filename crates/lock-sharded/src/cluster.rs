@@ -5,7 +5,7 @@ use std::{future::Future, ops::Deref, sync::Arc};
 use lock_any::Address;
 use lock_core::{
     AnyLocker, CredentialProvider, Error, ErrorKind, Key, Locker, Options, Result,
-    backend::{BoxFuture, OwnerId, is_wrapping, with_timeout},
+    backend::{BoxFuture, LockerContext, OwnerId, is_wrapping, with_timeout},
     movable::{Adoption, Marker, MovableBackend, Slot, SlotHold, SlotStore},
 };
 
@@ -54,7 +54,9 @@ impl Cluster {
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
         let cluster = Self(parse(address)?);
-        cluster.connect(Options::default()).map(|_not_sent| cluster)
+        let options = Options::default();
+        let context = LockerContext::new(&options);
+        cluster.connect(options, context).map(|_not_sent| cluster)
     }
 
     /// Returns an etcd cluster.
@@ -91,17 +93,23 @@ impl Cluster {
         unused_variables,
         reason = "there is nothing to connect to if no backend feature is enabled"
     )]
-    pub(crate) fn connect(&self, options: Options) -> Result<BoxFuture<'static, Result<Member>>> {
+    pub(crate) fn connect(
+        &self,
+        options: Options,
+        context: LockerContext,
+    ) -> Result<BoxFuture<'static, Result<Member>>> {
         Ok(match self.0.clone() {
             #[cfg(feature = "etcd")]
-            Address::Etcd(target) => member(lock_etcd::EtcdLocker::connect_movable(target, options)),
+            Address::Etcd(target) => member(lock_etcd::EtcdLocker::connect_movable(target, options, context)),
             #[cfg(feature = "zk")]
-            Address::Zk(target) => member(lock_zk::ZkLocker::connect_movable(target, options)),
+            Address::Zk(target) => member(lock_zk::ZkLocker::connect_movable(target, options, context)),
             #[cfg(feature = "setnx")]
-            Address::Redis(target) => member(lock_setnx::SetnxLocker::connect_movable(target, options)),
+            Address::Redis(target) => {
+                member(lock_setnx::SetnxLocker::connect_movable(target, options, context))
+            }
             #[cfg(feature = "redlock")]
             Address::Redlock(targets) => {
-                member(lock_redlock::RedlockLocker::connect_movable(targets, options))
+                member(lock_redlock::RedlockLocker::connect_movable(targets, options, context))
             }
             // Another crate may have enabled backends in `lock-any` that are not enabled in this crate.
             other => {

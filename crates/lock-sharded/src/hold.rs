@@ -56,9 +56,9 @@ pub(crate) struct Holds {
 }
 
 impl Holds {
-    pub(crate) fn new(adoption_timeout: Duration, options: &Options) -> Self {
+    pub(crate) fn new(adoption_timeout: Duration, options: &Options, cleanups: Arc<Cleanups>) -> Self {
         let acquired_at = options.max_hold().map(|_| Mutex::default());
-        Self { by_owner: Mutex::default(), acquired_at, adoption_timeout, cleanups: options.cleanups() }
+        Self { by_owner: Mutex::default(), acquired_at, adoption_timeout, cleanups }
     }
 
     /// Wraps a `guard` from `cluster` in a guard that can migrate. The new guard owns `keep_alive`, so that the task
@@ -378,7 +378,7 @@ mod tests {
     #[tokio::test]
     async fn lost_guard_frees_its_key_without_being_dropped() -> lock_core::Result<()> {
         let locks = LocalLocker::new();
-        let holds = Arc::new(Holds::new(Duration::from_secs(1), &Options::default()));
+        let holds = Arc::new(Holds::new(Duration::from_secs(1), &Options::default(), Arc::default()));
         let guard = holds.add(Arc::new(()), "a".parse()?, locks.lock("orders").await?);
         let hold = holds.all().remove(0);
         hold.abandon_if_lost();

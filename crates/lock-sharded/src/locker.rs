@@ -138,8 +138,6 @@ impl ShardedLocker {
     ) -> Result<Self> {
         let timing = options.check()?;
         options.reject_offline_start("lock-sharded")?;
-        // A lock keeps its owner ID when it is migrated, so all clusters must know the locker by the same prefix.
-        let options = options.with_client_info().with_shared_cleanups();
         let members = Members::new(map.into(), clusters, options)?;
         Self::connect_to(members, timing).await
     }

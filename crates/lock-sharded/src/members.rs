@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{
     Error, ErrorKind, Options, Result,
-    backend::{SharedAttempt, background_runtime, for_callers_in, with_background},
+    backend::{LockerContext, SharedAttempt, background_runtime, for_callers_in, with_background},
     movable::ClusterName,
 };
 use tokio::runtime::Handle;
@@ -21,6 +21,7 @@ use crate::{
 pub(crate) struct Members {
     pub(crate) source: MapSource,
     pub(crate) options: Options,
+    pub(crate) context: LockerContext,
     pub(crate) runtime: Handle,
     /// The runtime in which the locker was created.
     caller: Handle,
@@ -47,7 +48,8 @@ impl Members {
         let overrides = overrides.collect::<Result<_>>()?;
         let runtime = background_runtime()?;
         let caller = Handle::current();
-        Ok(Self { source, options, runtime, caller, overrides, known: Mutex::default() })
+        let context = LockerContext::new(&options);
+        Ok(Self { source, options, context, runtime, caller, overrides, known: Mutex::default() })
     }
 
     /// Reads the map and registers any new clusters. A known cluster keeps its URL and its connection.
@@ -87,13 +89,14 @@ impl Members {
     pub(crate) async fn get(&self, name: &ClusterName) -> Result<Member> {
         let known = self.known(name)?;
         let options = self.options.clone();
+        let context = self.context.clone();
         let runtime = self.runtime.clone();
         let caller = self.caller.clone();
         let to_connect = Arc::clone(&known);
         let attempt = known.connect.run(
             || known.member.get().cloned(),
             || async move {
-                let connect = for_callers_in(caller, to_connect.cluster.connect(options)?);
+                let connect = for_callers_in(caller, to_connect.cluster.connect(options, context)?);
                 let member = with_background(runtime, connect).await?;
                 Ok(to_connect.member.get_or_init(|| member).clone())
             },

@@ -40,7 +40,8 @@ impl Shared {
         map: &ShardMap,
         capabilities: Capabilities,
     ) -> Self {
-        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, &members.options));
+        let cleanups = Arc::clone(&members.context.cleanups);
+        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, &members.options, cleanups));
         Self {
             members,
             timing,

@@ -8,6 +8,7 @@ use std::{
 };
 
 use lock_conformance::hold_many;
+use lock_core::backend::LockerContext;
 use lock_etcd::{Evict, Identity, LockHolder, etcd_client::ConnectOptions};
 use test_cluster::{etcd::GrpcProxy, scaled, tools::Version};
 
@@ -91,7 +92,8 @@ async fn sharded_entry_without_a_lease_is_reported() -> Result<()> {
     };
 
     let etcd = Etcd::start()?;
-    let locks = EtcdLocker::connect_movable(etcd.url(), generous_timeouts()).await?;
+    let context = LockerContext::new(&generous_timeouts());
+    let locks = EtcdLocker::connect_movable(etcd.url(), generous_timeouts(), context).await?;
     let slot = Slot::of(&Key::new("a")?);
     let epoch = Epoch::default();
     locks.backend().slots().change_marker(slot, None, &Marker::Open { epoch }).await?;

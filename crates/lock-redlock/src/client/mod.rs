@@ -11,7 +11,7 @@ use std::{iter, pin::pin, sync::Arc, time::Duration};
 use futures_util::StreamExt;
 use lock_core::{
     Error, ErrorKind, Options, Result,
-    backend::{background_runtime, restart_timeout, with_timeout},
+    backend::{LockerContext, background_runtime, restart_timeout, with_timeout},
 };
 use lock_redis::{
     Node, Response, Target,
@@ -49,6 +49,7 @@ impl Servers {
         targets: Vec<Arc<Target>>,
         names: RedlockNames,
         options: &Options,
+        context: &LockerContext,
     ) -> Result<Self> {
         let runtime = background_runtime()?;
         let timing = options.check()?;
@@ -71,7 +72,7 @@ impl Servers {
             };
             let mut node = Node::new(target, request_timeout, ttl, &runtime)
                 .with_inspect_only(options.is_inspect_only());
-            if let Some(info) = options.client_info() {
+            if let Some(info) = context.client_info.clone() {
                 node = node.with_client_info(info, &names.prefix, &[&ACQUIRE, &ADOPT], &[]);
             }
             Arc::new(Voter::new(

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use lock_core::{
     Error, Key, Locker, Options, Result,
-    backend::{BootInstant, BoxFuture, Claim, Effect, Leased},
+    backend::{BootInstant, BoxFuture, Claim, Effect, Leased, LockerContext},
     movable::{Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
 use lock_redis::{Prefix, Response, Target, lock_value, prefix_pattern};
@@ -53,16 +53,20 @@ impl RedlockLocker {
     ///
     /// The same as for [`connect`](Self::connect).
     #[doc(hidden)]
-    pub async fn connect_movable<T>(targets: impl IntoIterator<Item = T>, options: Options) -> Result<Self>
+    pub async fn connect_movable<T>(
+        targets: impl IntoIterator<Item = T>,
+        options: Options,
+        context: LockerContext,
+    ) -> Result<Self>
     where
         T: TryInto<Target>,
         Error: From<T::Error>,
     {
         let targets = targets.into_iter().map(TryInto::try_into).collect::<Result<Vec<Target>, _>>()?;
         let names = RedlockNames::by_slot(&options)?;
-        let options = options.with_client_info();
-        let store = RedlockStore::connect(targets, names, &options, Some(fields_to_restore)).await?;
-        Ok(Self(Locker::new(Leased::movable(store, &options)?)))
+        let store =
+            RedlockStore::connect(targets, names, &options, &context, Some(fields_to_restore)).await?;
+        Ok(Self(Locker::new(Leased::movable(store, &options, context)?)))
     }
 }
 

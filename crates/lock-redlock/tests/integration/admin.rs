@@ -1,5 +1,6 @@
 //! Listing and breaking locks on unhealthy servers.
 
+use lock_core::backend::LockerContext;
 use lock_redlock::{Evict, Identity, LockHolder, ServerState, ServerStatus};
 
 use crate::common::*;
@@ -51,7 +52,8 @@ async fn the_status_shows_losses_that_no_client_has_seen() -> Result<()> {
         Ok(all.iter().map(ServerStatus::is_voting).collect::<Vec<bool>>())
     };
     assert_eq!(votes().await?, [false; 3]);
-    RedlockLocker::connect_movable(cluster.urls(), short_timeouts()).await?.close().await;
+    let context = LockerContext::new(&short_timeouts());
+    RedlockLocker::connect_movable(cluster.urls(), short_timeouts(), context).await?.close().await;
     assert_eq!(votes().await?, [true; 3]);
     cluster.locker(short_timeouts()).await?.close().await;
     cluster.servers[0].command(&["DEL", "lock:{redlock}#slots"])?;

@@ -1,5 +1,6 @@
 //! Shard slots: how the servers agree on markers, and which locks they grant during a migration.
 
+use lock_core::backend::LockerContext;
 use lock_redlock::{
     FencingToken, Key, RedlockStore,
     lock_core::{
@@ -50,7 +51,8 @@ async fn change(locks: &RedlockLocker, from: &str, to: &str) -> Result<()> {
 
 /// Connects to the cluster, and sets the first marker for the slot of [`KEY`].
 async fn connect_with_marker(cluster: &Cluster, first: &str, options: Options) -> Result<RedlockLocker> {
-    let locks = RedlockLocker::connect_movable(cluster.urls(), options).await?;
+    let context = LockerContext::new(&options);
+    let locks = RedlockLocker::connect_movable(cluster.urls(), options, context).await?;
     ensure!(store(&locks).change_marker(slot(), None, &marker(first)).await?, "there is a marker already");
     Ok(locks)
 }
@@ -102,7 +104,8 @@ async fn reading_a_marker_updates_lagging_servers() -> Result<()> {
 async fn exactly_one_concurrent_marker_change_succeeds() -> Result<()> {
     let cluster = Cluster::start(3)?;
     let locks = connect_with_marker(&cluster, "open 0", short_timeouts()).await?;
-    let other = RedlockLocker::connect_movable(cluster.urls(), short_timeouts()).await?;
+    let context = LockerContext::new(&short_timeouts());
+    let other = RedlockLocker::connect_movable(cluster.urls(), short_timeouts(), context).await?;
     let mut from = marker("open 0");
     for number in 0..40 {
         let to = [0, 1].map(|_| marker(&format!("cancelled {number} {}", MoveId::random())));

@@ -4,7 +4,7 @@ pub(crate) mod scripts;
 
 use lock_core::{
     Error, ErrorKind, Key, Locker, Options, Result,
-    backend::{Claim, Effect, Leased},
+    backend::{Claim, Effect, Leased, LockerContext},
     movable::{CopyLabel, Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
 use lock_redis::{
@@ -36,7 +36,7 @@ impl SetnxLocker {
     ///
     /// Cancel safe.
     #[doc(hidden)]
-    pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
+    pub async fn connect_movable<T>(target: T, options: Options, context: LockerContext) -> Result<Self>
     where
         T: TryInto<Target>,
         Error: From<T::Error>,
@@ -54,9 +54,9 @@ impl SetnxLocker {
         let acquire = guarded(&ACQUIRE, &prefix);
         let prepare = |node| prepare(node, &prefix);
         // A release doesn't check whether the key's slot is open, so it must not grant the key.
-        let options = options.with_direct_handoff(false).with_client_info();
-        let store = SetnxStore::connect(target, &options, prefix.clone(), acquire, prepare).await?;
-        Ok(Self(Locker::new(Leased::movable(store, &options)?)))
+        let options = options.with_direct_handoff(false);
+        let store = SetnxStore::connect(target, &options, &context, prefix.clone(), acquire, prepare).await?;
+        Ok(Self(Locker::new(Leased::movable(store, &options, context)?)))
     }
 }
 

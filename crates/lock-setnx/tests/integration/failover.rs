@@ -2,6 +2,7 @@
 
 use std::{io::Write, net::TcpStream};
 
+use lock_core::backend::LockerContext;
 use lock_core::{Once, Run};
 
 use crate::common::*;
@@ -55,7 +56,8 @@ async fn connect_rejects_what_the_guarantee_does_not_cover() -> Result<()> {
         "longer than max_ttl",
     );
     assert_rejected(SetnxLocker::connect(url, short_ttl()).await, ErrorKind::Unsupported, "Redis Cluster");
-    assert_rejected(SetnxLocker::connect_movable(url, short_ttl()).await, ErrorKind::Unsupported, "sharding");
+    let sharded = SetnxLocker::connect_movable(url, short_ttl(), LockerContext::new(&short_ttl())).await;
+    assert_rejected(sharded, ErrorKind::Unsupported, "sharding");
     assert_rejected(lock_setnx::secondary(url, short_ttl()).await, ErrorKind::Unsupported, "another library");
     Ok(())
 }

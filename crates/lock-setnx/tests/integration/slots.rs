@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use lock_core::backend::LockerContext;
 use lock_setnx::{
     Key, SetnxStore,
     lock_core::movable::{Marker, NotOpen, Slot, SlotStore},
@@ -13,7 +14,8 @@ const MARKER: &str = "lock:{slot:df}#marker";
 const SEALED: &str = "sealed 0 b 1 00000000000000aa";
 
 async fn movable(redis: &Redis) -> Result<SetnxLocker> {
-    Ok(SetnxLocker::connect_movable(redis.url(), Options::default()).await?)
+    let context = LockerContext::new(&Options::default());
+    Ok(SetnxLocker::connect_movable(redis.url(), Options::default(), context).await?)
 }
 
 fn store(locks: &SetnxLocker) -> &SetnxStore {

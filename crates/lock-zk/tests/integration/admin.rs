@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use lock_core::backend::LockerContext;
 use lock_zk::lock_core::{
     Evict, Identity, Key, LockHolder,
     movable::{Epoch, Marker, MovableBackend, Slot, SlotStore},
@@ -99,7 +100,8 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
 async fn a_sharded_eviction_waits_for_the_ttl_of_the_holder(zookeeper: &ZooKeeper) -> Result<()> {
     let options =
         Options::default().with_prefix("sharded").with_ttl(test_cluster::scaled(Duration::from_secs(4)));
-    let locks = ZkLocker::connect_movable(&*zookeeper.address().to_string(), options).await?;
+    let context = LockerContext::new(&options);
+    let locks = ZkLocker::connect_movable(&*zookeeper.address().to_string(), options, context).await?;
     let open = Marker::Open { epoch: Epoch::default() };
     ensure!(locks.backend().slots().change_marker(Slot::of(&Key::new(KEY)?), None, &open).await?);
     let guard = locks.lock(KEY).await?;
@@ -119,7 +121,9 @@ async fn a_sharded_session_gets_its_name_once_the_quota_allows_it(zookeeper: &Zo
     operator.create("/zookeeper/quota/full/zookeeper_stats", b"count=0,bytes=0", &persistent()).await?;
     let options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
     let servers = format!("{}/full", zookeeper.address());
-    let locks = ZkLocker::connect_movable(&servers, options.with_name("billing")).await?;
+    let options = options.with_name("billing");
+    let context = LockerContext::new(&options);
+    let locks = ZkLocker::connect_movable(&servers, options, context).await?;
     operator.delete(LIMITS, None).await?;
     let open = Marker::Open { epoch: Epoch::default() };
     ensure!(locks.backend().slots().change_marker(Slot::of(&Key::new(KEY)?), None, &open).await?);

@@ -1,5 +1,6 @@
 //! Holders and waiters detect the loss of their nodes and sessions, and cleanup continues after a caller is cancelled.
 
+use lock_core::backend::LockerContext;
 use lock_zk::lock_core::{Evict, Identity, LockHolder};
 use test_cluster::{Scaled, scaled};
 
@@ -224,7 +225,8 @@ fn admin_session_outlives_the_runtime_that_opened_it() -> Result<()> {
     let first_runtime = new_runtime()?;
     let (locks, identity) = first_runtime.block_on(async {
         let options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
-        let locks = ZkLocker::connect_movable(&address, options).await?;
+        let context = LockerContext::new(&options);
+        let locks = ZkLocker::connect_movable(&address, options, context).await?;
         let identity = locks.backend().slots().identity().await?;
         anyhow::Ok((locks, identity))
     })?;
