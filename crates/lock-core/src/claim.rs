@@ -51,8 +51,10 @@ pub struct Claim {
 
 /// Whether a lock excludes all other holders, or only writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
+    /// A writer's lock.
     Exclusive,
+    /// A reader's lock.
     Shared,
 }
 

@@ -19,9 +19,6 @@ use crate::{
 /// The caller applies the request timeout, except to [`watch`](Self::watch), and may drop a future at any `.await`. If
 /// the servers don't allow a request, fail with [`Unsupported`](crate::ErrorKind::Unsupported).
 pub trait TicketStore<S>: Send + Sync {
-    /// Returns the maximum number of permits in one semaphore.
-    fn max_permits(&self) -> usize;
-
     /// Returns all records of `semaphore` as they were at one moment during the call, with the tickets oldest first.
     fn read<'a>(
         &'a self,

@@ -21,8 +21,8 @@ use tokio::{
 use crate::{
     Capabilities, FencingToken, Key, LockGuard, Locker, Options, Result, Scope, TokenOrder, Waiting,
     backend::{
-        AcquireReply, Backend, Claim, LeaseStore, Leased, ReleaseListener, Released, Renewal, WaitingStore,
-        with_background,
+        AcquireReply, Backend, Claim, LeaseStore, Leased, Mode, ReleaseListener, Released, Renewal,
+        WaitingStore, with_background,
     },
 };
 
@@ -110,7 +110,7 @@ impl LeaseStore for Arc<Server> {
 }
 
 impl WaitingStore for Arc<Server> {
-    fn listener(&self, _: &Key) -> impl ReleaseListener {
+    fn listener(&self, _: &Key, _: Mode) -> impl ReleaseListener {
         Arc::clone(self)
     }
 }

@@ -66,10 +66,7 @@ pub(super) async fn contend<S: WaitingStore>(
             {
                 return Ok(guard);
             }
-            match mode {
-                Mode::Exclusive => engine.store.lock(&acquirer).await,
-                Mode::Shared => acquirer.wait(&mut engine.store.shared_listener(acquirer.key())).await,
-            }
+            engine.store.lock(&acquirer).await
         };
         let interrupted = async {
             let error = tokio::select! {

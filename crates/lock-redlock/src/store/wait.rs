@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use lock_core::{
     Key, Result,
-    backend::{BootInstant, Claim, ReleaseListener, WaitingStore},
+    backend::{BootInstant, Claim, Mode, ReleaseListener, WaitingStore},
 };
 use lock_redis::{LockListener, RESERVATION, Subscriber};
 use tokio::time;
@@ -73,7 +73,7 @@ impl RedlockStore {
 }
 
 impl WaitingStore for RedlockStore {
-    fn listener(&self, key: &Key) -> impl ReleaseListener {
+    fn listener(&self, key: &Key, _: Mode) -> impl ReleaseListener {
         MajorityListener::new(&self.subscribers, self.names(key).lock())
     }
 }

@@ -19,10 +19,6 @@ use lock_core::{
 use crate::{client::session::Session, store::ZkStore};
 
 impl TicketStore<Session> for ZkStore {
-    fn max_permits(&self) -> usize {
-        crate::protocol::permit_names::MAX_PERMITS
-    }
-
     fn read<'a>(
         &'a self,
         session: &'a Session,

@@ -224,7 +224,7 @@ impl WaitingStore for BuggyStore {
         match self.bug {
             Some(Bug::WaiterLeftOnTheServer) => mem::forget(self.store.server().subscribe(acquirer.key())),
             Some(Bug::WaiterNotWoken) => {
-                return acquirer.wait(&mut self.listener(acquirer.key())).await;
+                return acquirer.wait(&mut self.listener(acquirer.key(), acquirer.mode())).await;
             }
             _ => {}
         }

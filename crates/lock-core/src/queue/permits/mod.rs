@@ -33,7 +33,7 @@ impl<Q: QueueStore> PermitQueue for Queued<Q> {
             let admitted = self.engine.admit_attempt(semaphore.name()).await?;
             let session = self.session(0).await.inspect_err(|_| admitted.record_failure())?;
             let read = self.engine.with_timeout(store.read(&session.subject().inner, semaphore)).await;
-            let mut records = Records::new(store.max_permits());
+            let mut records = Records::new(Q::CAPABILITIES.max_permits);
             records.replace(admitted.record(read).map_err(Error::without_effect)?);
             self.engine.retry_policy.record_success();
             let (_, mut free) = records.assign(semaphore.count(), |_| false, |_| false);

@@ -80,7 +80,7 @@ struct Attempt {
 
 impl<'a, Q: QueueStore> SessionWaiter<'a, Q> {
     pub(super) fn new(queued: &'a Queued<Q>, semaphore: &'a Semaphore) -> Self {
-        let mirror = Arc::new(PermitMirror::new(tickets_of(queued.store()).max_permits()));
+        let mirror = Arc::new(PermitMirror::new(Q::CAPABILITIES.max_permits));
         let state: State<Q> =
             State { session: None, watch: JoinSet::new(), tickets: HashMap::new(), busy: Vec::new() };
         Self { queued, semaphore, mirror, state: Mutex::new(state) }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use lock_core::{
     AnyLocker, Capabilities, Error, FencingToken, Result, Scope, TokenOrder, Waiting,
     backend::{
-        AcquireReply, Claim, Effect, LeaseStore, ReleaseListener, Released, Renewal, WaitingStore,
+        AcquireReply, Claim, Effect, LeaseStore, Mode, ReleaseListener, Released, Renewal, WaitingStore,
         with_background,
     },
 };
@@ -46,7 +46,7 @@ impl LeaseStore for Scripted {
 }
 
 impl WaitingStore for Scripted {
-    fn listener(&self, _: &Key) -> impl ReleaseListener {
+    fn listener(&self, _: &Key, _: Mode) -> impl ReleaseListener {
         AlwaysNotified
     }
 }
