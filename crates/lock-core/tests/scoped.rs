@@ -15,7 +15,10 @@ use futures_util::FutureExt;
 use lock_core::{
     AnyLocker, BlockingLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Locker,
     LossReason, Once, Result, Run, Scope, TokenOrder, Waiting,
-    backend::{Backend, BootInstant, BoxFuture, Hold, Release, Validity, WaitingBackend, background_runtime},
+    backend::{
+        Backend, BootInstant, BoxFuture, Hold, Release, RetryPolicy, Validity, WaitingBackend,
+        background_runtime,
+    },
 };
 
 /// Far longer than any test takes.
@@ -27,12 +30,13 @@ struct Stub {
     validity: Arc<Validity>,
     release_error: Option<ErrorKind>,
     events: Arc<Mutex<Vec<&'static str>>>,
+    retry_policy: Arc<RetryPolicy>,
 }
 
 impl Stub {
     fn new(ttl: Duration, release_error: Option<ErrorKind>) -> Self {
         let validity = Arc::new(Validity::until(BootInstant::now().after(ttl)));
-        Self { validity, release_error, events: Arc::default() }
+        Self { validity, release_error, events: Arc::default(), retry_policy: Arc::default() }
     }
 
     fn locker(&self) -> Locker<Self> {
@@ -55,6 +59,10 @@ impl Stub {
 impl Backend for Stub {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Locker)
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        &self.retry_policy
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -16,7 +16,9 @@ use std::{
 use lock_core::{
     AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Locker, LossReason, Options,
     Result, Scope, TokenOrder, Waiting,
-    backend::{Backend, Batches, BootInstant, BoxFuture, Hold, LeaseTiming, Release, WaitingBackend},
+    backend::{
+        Backend, Batches, BootInstant, BoxFuture, Hold, LeaseTiming, Release, RetryPolicy, WaitingBackend,
+    },
 };
 use serde::{Deserialize, Serialize};
 use test_cluster::scaled;
@@ -97,7 +99,7 @@ pub fn connect<S: Servers>(servers: S, options: &Options, bug: Option<LockBug>) 
             Box::pin(async move { batch_shared.servers.acquire_batch(attempts).await })
         })
     });
-    Ok(AnyLocker::new(Locker::new(MinimalBackend { shared, batches })))
+    Ok(AnyLocker::new(Locker::new(MinimalBackend { shared, batches, retry_policy: RetryPolicy::default() })))
 }
 
 struct Shared<S> {
@@ -111,6 +113,7 @@ struct Shared<S> {
 struct MinimalBackend<S> {
     shared: Arc<Shared<S>>,
     batches: Option<Arc<Batches<Attempt, bool>>>,
+    retry_policy: RetryPolicy,
 }
 
 fn unix_micros() -> u64 {
@@ -250,6 +253,10 @@ impl<S: Servers> Drop for Pending<S> {
 impl<S: Servers> Backend for MinimalBackend<S> {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData)
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        &self.retry_policy
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -8,10 +8,7 @@
 //! - Any other error is returned immediately.
 
 use std::{
-    sync::{
-        LazyLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -58,6 +55,13 @@ pub struct Retries<'a> {
     rejected_since: Option<Instant>,
 }
 
+/// The policy for a backend without a TTL, which retries transient errors for 10 seconds.
+impl Default for RetryPolicy {
+    fn default() -> Self {
+        Self::new(Duration::from_secs(10))
+    }
+}
+
 impl RetryPolicy {
     /// Creates the policy for a locker with this TTL. If that is zero, acquires don't retry, even with a timeout.
     #[must_use]
@@ -86,12 +90,6 @@ impl RetryPolicy {
 
     pub(crate) fn with_credential_provider(self, has_credential_provider: bool) -> Self {
         Self { has_credential_provider, ..self }
-    }
-
-    /// Returns the policy of all backends that have no TTL. It only retries transient errors, and is never closed.
-    pub(crate) fn fallback() -> &'static Self {
-        static FALLBACK: LazyLock<RetryPolicy> = LazyLock::new(|| RetryPolicy::new(Duration::from_secs(10)));
-        &FALLBACK
     }
 
     pub(crate) fn ttl(&self) -> Duration {

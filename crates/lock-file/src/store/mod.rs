@@ -18,7 +18,9 @@ use std::{
 
 use lock_core::{
     Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
-    backend::{Backend, Cleanups, Inspector, Keys, LocalWaiters, WaitingBackend, background_runtime},
+    backend::{
+        Backend, Cleanups, Inspector, Keys, LocalWaiters, RetryPolicy, WaitingBackend, background_runtime,
+    },
 };
 use tokio::{runtime::Handle, sync::watch};
 
@@ -42,6 +44,7 @@ pub struct FileBackend {
     writers: Arc<LocalWaiters>,
     readers: Arc<LocalWaiters>,
     cleanups: Arc<Cleanups>,
+    retry_policy: RetryPolicy,
     /// The runtime for the waiters' tasks. It is set on first use if the locker was created outside a runtime.
     runtime: OnceLock<Handle>,
     /// The process that created the locker. Its tasks don't run in a forked child, which must not wait for them.
@@ -91,6 +94,7 @@ impl FileBackend {
             writers: LocalWaiters::new(&cleanups),
             readers: LocalWaiters::new(&cleanups),
             cleanups,
+            retry_policy: RetryPolicy::default(),
             runtime,
             pid: process::id(),
         })
@@ -132,6 +136,10 @@ impl fmt::Debug for FileBackend {
 impl Backend for FileBackend {
     fn capabilities(&self) -> Capabilities {
         CAPABILITIES
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        &self.retry_policy
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::join_all;
 use lock_core::{
     Capabilities, Error, Permits, Result, Scope, TokenOrder, Waiting,
-    backend::{Backend, WaitingBackend, with_background},
+    backend::{Backend, RetryPolicy, WaitingBackend, with_background},
 };
 use tokio::runtime::Handle;
 
@@ -37,6 +37,10 @@ impl Servers {
 impl Backend for Servers {
     fn capabilities(&self) -> Capabilities {
         self.locks.capabilities()
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        self.locks.backend().retry_policy()
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
@@ -212,11 +216,16 @@ struct Outages {
     failed: AtomicUsize,
     /// Whether new requests keep failing once the waits have started.
     are_permanent: bool,
+    retry_policy: RetryPolicy,
 }
 
 impl Backend for Outages {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData)
+    }
+
+    fn retry_policy(&self) -> &RetryPolicy {
+        &self.retry_policy
     }
 
     async fn try_lock(&self, _: Key) -> Result<Option<LockGuard>> {
