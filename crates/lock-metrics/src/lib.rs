@@ -54,8 +54,7 @@ impl LockMetrics {
         self.class.as_ref().map(|class| class(key.as_str()))
     }
 
-    /// Only shared locks have a `mode` label, so that the time series of exclusive locks stay the same as in earlier
-    /// versions.
+    /// Only shared locks have a `mode` label.
     fn labels(&self, key: &Key, is_shared: bool, other: Option<(&'static str, &'static str)>) -> Vec<Label> {
         let class = self.class(key).map(|class| Label::new("class", class.to_owned()));
         let fixed = is_shared.then_some(("mode", "shared")).into_iter().chain(other);

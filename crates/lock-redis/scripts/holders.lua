@@ -49,7 +49,7 @@ local function readers_of(name, held, ttl, call)
     local id = string.sub(members[position], 13, 32)
     lease_of[id] = position
     if not time_of[id] then
-      -- Earlier versions don't record when they join, so they may be as old as the group.
+      -- The first reader has no time of joining. Neither have the others, if those times can't be read.
       table.insert(readers, id == first and 1 or #readers + 1, members[position])
     end
   end

@@ -49,7 +49,7 @@ local restarted = is_handshake and stored_run_id ~= run_id
 -- voted since then.
 local stale = restarted and (loss_id or had_aof ~= '1' or has_aof ~= '1')
 local replication_changed = is_handshake and stored_replication_id ~= replication_id
--- Earlier versions didn't store the replication ID. In that case, only a restart shows that the data may have changed.
+-- Stored metadata may have no replication ID. In that case, only a restart shows that the data may have changed.
 stale = stale or replication_changed and replication_id ~= '0' and (stored_replication_id or restarted)
 if stale or not floor and not loss_id then
   -- The time keeps a delayed duplicate of this request from giving the same ID to a later loss.
@@ -59,8 +59,8 @@ end
 if not stored_run_id or is_handshake and (restarted or had_aof ~= has_aof) then
   store('run', run_id, 'log', has_aof)
 end
--- New metadata needs a replication ID even without a handshake, or a rollback to it would be mistaken for data of an
--- earlier version. That ID is 0. If it is wrong, require_handshake.lua forces a handshake, which restarts the wait.
+-- New metadata needs a replication ID even without a handshake, or a rollback to it would be mistaken for metadata
+-- without one. That ID is 0. If it is wrong, require_handshake.lua forces a handshake, which restarts the wait.
 if replication_changed or not stored_run_id then
   store('line', replication_id)
 end

@@ -95,8 +95,8 @@ elseif is_undone() then
 end
 
 -- Readers may stay for hours, so a writer that is gone must not keep new readers out until they have left. A probe
--- removes the "+" from the lock and notifies the writer. A live writer of any version then checks the lock and puts the
--- "+" back. One that doesn't loses its position.
+-- removes the "+" from the lock and notifies the writer. A live writer then checks the lock and puts the "+" back. One
+-- that doesn't loses its position.
 local writer, has_responded = ahead(), string.sub(held, -1) == '+'
 local deadline, probed = string.match(redis.call('GET', probe) or '0 ', '^(%d+) (.*)')
 if writer then

@@ -5,8 +5,7 @@
 --   "?<channel>"  the waiter may be subscribed on another server
 --   "?"           the waiter gets no notifications, and polls
 --
--- The score is the time of arrival in microseconds, or the last score plus 1 if that is larger. Earlier versions always
--- use the last score plus 1.
+-- The score is the time of arrival in microseconds, or the last score plus 1 if that is larger.
 
 -- How long the key is reserved for the next waiter, in ms.
 local RESERVATION = 500

@@ -1,6 +1,6 @@
 -- script: lock-setnx/readers
--- Together, the readers of a key hold one ordinary lock, the group, which excludes writers of any version. The group's
--- owner ID starts with `GROUP`. Real owner IDs are in lower case, and an eviction overwrites exactly these 12 digits,
+-- Together, the readers of a key hold one ordinary lock, the group, which excludes writers. The group's owner ID
+-- starts with `GROUP`. Real owner IDs are in lower case, and an eviction overwrites exactly these 12 digits,
 -- so no reader can join or renew an evicted group.
 --
 -- The readers are a sorted set. A member is "<owner ID>:<the group's token>", and its score is the time in ms at which

@@ -2,7 +2,7 @@
 -- Updates the tickets of one caller in the queue of a semaphore, and offers free permits. See permits.lua.
 --
 -- Releases keep `free` up to date. Permits that become free in any other way are found by a scan: expired leases,
--- unused offers, and releases by older versions. All callers share the scan, and a request checks one page at most.
+-- unused offers, and releases that bypass the queue. All callers share the scan, and a request checks one page at most.
 --
 -- A caller that doesn't wait gets the index of a permit that no waiter needs. Neither its ticket nor an offer is
 -- stored, so it delays no other client if it is cancelled.

@@ -3,7 +3,7 @@
 -- without an append-only file, and after the server has replicated another one, which may not have sent everything.
 --
 -- KEYS[1] the server run for which the markers are valid: "<run ID> <replication ID> <1 if it had an append-only
---         file>". Earlier versions don't write the replication ID
+--         file>". A stored value may have no replication ID
 -- KEYS[2], KEYS[3]... the markers
 -- ARGV[1] the server's run ID   ARGV[2] "1" if the server has an append-only file
 -- ARGV[3] the replication ID: a number that changes when the server replicates another one, or 0 if it never did

@@ -62,7 +62,7 @@ impl Workload {
             Self::ReadWrite if rng.one_in(4) => Access::Exclusive(KEYS[index]),
             Self::ReadWrite => Access::Shared(KEYS[index]),
             Self::Permits => match rng.between(0, 16) {
-                // Older versions don't use the permit queue, and lock the key directly.
+                // A client can lock a permit's key directly, without the permit queue.
                 0 => Access::Exclusive(PERMITS[index]),
                 // The count can differ during a rolling deployment.
                 1 => Access::Permit(index + 1),

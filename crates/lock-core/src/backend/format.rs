@@ -1,5 +1,5 @@
-//! The storage format version. It is stored next to the locks, and is incremented whenever older clients would misread
-//! them.
+//! The storage format version. It is stored next to the locks, and is incremented whenever the previous release would
+//! misread them.
 
 use crate::error::{Error, ErrorKind, Result};
 

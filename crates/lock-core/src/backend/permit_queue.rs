@@ -11,7 +11,7 @@ use crate::{
 ///
 /// The queue never grants anything. The caller acquires the permit's key with
 /// [`try_lock`](crate::backend::Backend::try_lock), so a wrong or lost response only costs time. Clients that don't use
-/// the queue, such as older versions, may acquire and release the same keys.
+/// the queue may acquire and release the same keys.
 ///
 /// If the server doesn't allow the queue to be used, the methods should fail with
 /// [`Unsupported`](crate::ErrorKind::Unsupported). A semaphore with up to 64 permits then works without it.

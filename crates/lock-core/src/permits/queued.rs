@@ -1,8 +1,8 @@
 //! Acquiring permits through the backend's [`PermitQueue`].
 //!
-//! With a secondary lock, the queue is that of the primary backend, so it also offers permits that an old client holds.
-//! A waiter therefore waits for the key that it is offered. It holds the primary lock meanwhile, so if it asks for
-//! another offer, it gets a different permit. Its ticket is served by whichever key is granted first.
+//! With a secondary lock, the queue is that of the primary backend, so it also offers permits whose secondary lock is
+//! held. A waiter therefore waits for the key that it is offered. It holds the primary lock meanwhile, so if it asks
+//! for another offer, it gets a different permit. Its ticket is served by whichever key is granted first.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -165,7 +165,7 @@ enum Plan {
     Ignore,
     /// Try to lock the permit without waiting for it.
     Try { after: Duration },
-    /// Wait for the permit, whose secondary lock an old client may hold. If that takes long, also ask for another one.
+    /// Wait for the permit, whose secondary lock may be held. If that takes long, also ask for another one.
     WaitForKey { refuse_after: Duration },
     /// Ask for another permit, because this locker is already waiting for this one.
     Refuse { after: Duration },
@@ -285,7 +285,7 @@ impl Tickets {
         if is_awaited {
             Plan::Refuse { after: RETRY_DELAY }
         } else if has_secondary {
-            // The first offer is usually free. After one that wasn't, old clients probably hold more of them.
+            // The first offer is usually free. After one that wasn't, more secondary locks are probably held.
             let is_first_offer = entry.failed_indexes[0].is_none();
             Plan::WaitForKey {
                 refuse_after: if is_first_offer { FIRST_OFFER_TIMEOUT } else { Duration::ZERO },

@@ -1,6 +1,6 @@
 //! The identity of a sharded locker, which is stored once per session.
 //!
-//! It can't be in the entries, because earlier versions can't parse anything after the epoch in a sharded entry.
+//! It can't be in the entries, because the storage format allows nothing after the epoch in a sharded entry.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -122,7 +122,7 @@ impl LockFile {
     ) -> Result<FencingToken> {
         let since = SystemTime::now();
         let token = self.next_token(state, since)?;
-        // Earlier versions allowed read-only access. Only the file's owner can revoke it, so every acquire tries to.
+        // An existing file may allow read-only access. Only the file's owner can revoke it, so every acquire tries to.
         let _ = deny_read_only_access(&self.file, self.mode);
         // No sync is needed. After a power failure there are no holders, and the clock is ahead of the lost token.
         let result = self.file.write_all_at(&record::write(token.get(), state, owner, since, long_key), 0);

@@ -11,7 +11,7 @@ const MAX_NAME_LEN: usize = 1000;
 /// How many characters of a long name are kept.
 const HEAD_CHARS: usize = 60;
 
-/// The prefix of a locker's notification channel. The channels of older versions have a different one.
+/// The prefix of a locker's notification channel.
 pub(crate) const INBOX_PREFIX: &str = "lock_inbox_";
 
 /// The prefix of the rows that store client info.

@@ -91,9 +91,9 @@ async fn standbys_listen_again_when_they_reach_the_front() -> Result<()> {
     let queue = queue_lockers(&postgres, FRONT + 2).await?;
     wait_for_listeners(&postgres, FRONT).await;
 
-    // An older client can't sleep, so it must get an ordinary delay.
-    let older = format!("lock_wait('{{lock:{KEY}}}', '{{{:032}}}', 60000, '00000000000000aaw0000000')", 7);
-    assert_eq!(postgres.sql(&format!("SELECT free_in > 0 FROM {older}"))?, "t");
+    // A request that doesn't say that it can sleep must get an ordinary delay.
+    let request = format!("lock_wait('{{lock:{KEY}}}', '{{{:032}}}', 60000, '00000000000000aaw0000000')", 7);
+    assert_eq!(postgres.sql(&format!("SELECT free_in > 0 FROM {request}"))?, "t");
 
     for (_, waiter) in &queue[..FRONT] {
         waiter.abort();

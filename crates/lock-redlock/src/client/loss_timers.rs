@@ -14,8 +14,8 @@
 //!   server that lost its data doesn't count, because a new machine is the most likely to step its clock.
 //! - **Tokens and shard slots.** These must be read after the wait. The duration of a survey is subtracted from the
 //!   ages, so one correct clock proves that the wait was over before any server was read.
-//! - **Older clients.** They ignore the timers and wait by their own clocks. The field names contain a space, so they
-//!   aren't read as token counters, and a hyphen, so they aren't read as slot registers.
+//! - **Field names.** They contain a space, so they aren't read as token counters, and a hyphen, so they aren't read as
+//!   slot registers.
 
 use std::{sync::Arc, time::Duration};
 

@@ -93,7 +93,7 @@ async fn rejected_batches_fall_back_to_unbatched_requests() -> Result<()> {
     Ok(())
 }
 
-/// The user's permissions may have been set up for an earlier version.
+/// The README lists these permissions as optional.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_work_without_mget_or_mset() -> Result<()> {
     let redis = Redis::start()?;

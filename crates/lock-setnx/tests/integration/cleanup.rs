@@ -6,7 +6,7 @@ use tokio_test::task;
 use crate::common::*;
 
 const UNDONE: &str = "lock:{df}#fence:undone";
-/// More undone claims than any version has stored in the fence counter's value.
+/// More undone claims than would be reasonable in the fence counter's value.
 const MANY: u64 = 150;
 
 /// A Redis server behind a network that can stall the existing connections while new ones work.
@@ -133,9 +133,9 @@ async fn undone_claims_are_capped_at_ten_thousand() -> Result<()> {
     Ok(())
 }
 
-/// An older version stores the owner IDs of its undone claims as marks on the fence counter.
+/// A stored fence counter can have the owner IDs of undone claims as marks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn marks_of_an_older_version_are_preserved() -> Result<()> {
+async fn marks_with_owner_ids_are_preserved() -> Result<()> {
     let redis = Redis::start()?;
     let locks = connect(redis.address(), long_ttl()).await?;
     let [active, expired] =

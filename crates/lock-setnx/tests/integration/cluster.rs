@@ -660,7 +660,7 @@ async fn a_name_survives_data_loss_on_another_node() -> Result<()> {
     let keys: [String; 3] = nodes.keys(&locks)?;
     let flushed: usize = Cluster::node_of(nodes.slot("{process}")?);
     let _before = locks.lock(&keys[(flushed + 1) % 3]).await?;
-    becomes("the name that earlier versions read", 1, || {
+    becomes("the name outside the lock's bucket", 1, || {
         Ok(nodes.0[flushed].command(&["KEYS", "lock:{process}:*"])?.texts().len())
     })
     .await;

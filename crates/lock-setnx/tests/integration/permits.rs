@@ -16,7 +16,7 @@ async fn wait_for_tickets(redis: &Redis, expected: i64) {
     becomes("the tickets", Some(expected), || Ok(redis.command(&["ZCARD", TICKETS])?.as_int())).await;
 }
 
-/// Locks the first `count` permits of `name` without the queue, like a client of an older version.
+/// Locks the first `count` permits of `name` without the queue.
 fn occupy(redis: &Redis, locks: &SetnxLocker, name: &str, count: usize) -> Result<()> {
     let mut command: Vec<String> = vec!["MSET".to_owned()];
     for index in 0..count {
@@ -74,7 +74,7 @@ async fn a_release_skips_dead_tickets_and_smaller_semaphores() -> Result<()> {
     let permit = soon("the dropped permit", large).await??;
     assert_eq!(permit.slot(), 1);
     wait_for_tickets(&redis, 1).await;
-    // An older client releases without updating the queue.
+    // The permit becomes free without an update of the queue.
     redis.command(&["DEL", &locks.name_in_redis("gpu#permit0")?])?;
     assert_eq!(soon("a poll", small).await??.slot(), 0);
     Ok(())

@@ -14,7 +14,7 @@ use crate::deployment::{options, tests};
 tests! {
     init_rejects_a_map_that_omits_a_cluster_with_slots
     holders_are_listed_from_all_clusters
-    init_adds_missing_redirects_to_an_older_deployment
+    init_adds_missing_redirects
     an_init_can_be_interrupted
     unmigrated_slots_need_no_extra_requests
 }
@@ -79,8 +79,8 @@ fn start_two_clusters() -> Result<([Etcd; 2], ShardMap)> {
     Ok((clusters, ShardMap::even([("a", a), ("b", b)])?))
 }
 
-/// Earlier versions only stored markers for a cluster's own slots. Running `init` with the full map adds the others.
-async fn init_adds_missing_redirects_to_an_older_deployment() -> Result<()> {
+/// A cluster may only have stored markers for its own slots. Running `init` with the full map adds the others.
+async fn init_adds_missing_redirects() -> Result<()> {
     let (clusters, both) = start_two_clusters()?;
     let only_a = ShardMap::even([("a", format!("etcd:{}", clusters[0].url()))])?;
     mover(&both).await?.init().await?;

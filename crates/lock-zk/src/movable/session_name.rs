@@ -1,6 +1,6 @@
 //! The identity and the session timeout of a sharded locker, which are stored once per session.
 //!
-//! They can't be in the entries, because earlier versions can't parse anything after the epoch in a sharded entry.
+//! They can't be in the entries, because the storage format allows nothing after the epoch in a sharded entry.
 
 use std::sync::atomic::Ordering;
 

@@ -1,8 +1,8 @@
 //! Remembers the entries that kept this locker from acquiring a permit.
 //!
-//! The holders of earlier versions and the placeholders of evicted holders have no marker, so their permits appear
-//! free. A locker that finds such an entry counts the permit as held for as long as the entry exists. It doesn't create
-//! a marker for other clients, because if it then crashed, it would block every permit that it had marked.
+//! The placeholders of evicted holders have no marker, so their permits appear free. A locker that finds such an entry
+//! counts the permit as held for as long as the entry exists. It doesn't create a marker for other clients,
+//! because if it then crashed, it would block every permit that it had marked.
 
 use std::collections::BTreeMap;
 

@@ -34,12 +34,11 @@ pub(crate) const ID_LEN: usize = 32;
 /// Follows the owner ID in the name of a migrated lock.
 pub(crate) const MIGRATED_MARK: char = '=';
 
-/// What precedes the sequence number in the name of a reader's node. Earlier versions parse it as the sign of the
-/// number, so their writers wait for readers. They would ignore a node with any other mark.
+/// What precedes the sequence number in the name of a reader's node. The `+` also parses as the sign of the number.
 const SHARED: &str = "-+";
 
-/// What precedes the sequence number in the name of a writer's node, if the writer doesn't wait. Earlier versions parse
-/// it as a leading zero.
+/// What precedes the sequence number in the name of a writer's node, if the writer doesn't wait. The `0` also
+/// parses as a leading zero.
 const TRY: &str = "-0";
 
 /// What replaces the start of the owner ID in the name of an evicted holder's placeholder.
@@ -147,7 +146,7 @@ impl Prefix {
 /// Starts the name of every eviction record.
 pub(crate) const EVICTION_PREFIX: &str = ".evicted:";
 
-/// Returns the data for the prefix node: the format version of everything under it. Earlier versions didn't write it.
+/// Returns the data for the prefix node: the format version of everything under it. The data can also be empty.
 pub(crate) fn format() -> String {
     format!("{FORMAT_PREFIX}{FORMAT}")
 }

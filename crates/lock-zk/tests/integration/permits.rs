@@ -94,7 +94,7 @@ async fn a_slow_client_queues_in_an_empty_semaphore(
     Ok(soon("the permit", waiter).await??.release().await?)
 }
 
-/// Earlier versions hold a permit with only an entry in its queue.
+/// Like the placeholder of an evicted holder, these hold a permit with only an entry in its queue.
 async fn holders_without_a_marker_are_waited_for(locks: &ZkLocker, operator: &Client) -> Result<()> {
     const COUNT: usize = 8;
     let queues: Vec<String> = (0..COUNT).map(|index| format!("/lock/old#permit{index}")).collect();
@@ -141,7 +141,7 @@ async fn an_eviction_frees_the_permit_of_an_unresponsive_holder(
     Ok(())
 }
 
-/// Earlier versions evict a holder without deleting its marker.
+/// An operator can delete an entry without its marker, and so can an eviction that is interrupted.
 async fn holder_deletes_the_marker_of_its_deleted_entry(locks: &ZkLocker, operator: &Client) -> Result<()> {
     let _lost: Permit = locks.permits("lost", 1).acquire().await?;
     let entry: String = operator.list_children("/lock/lost#permit0").await?.remove(0);

@@ -171,7 +171,7 @@ pub trait Fixture: Sized + Send + Sync + 'static {
         missing::<Self, _>("set_format")
     }
 
-    /// Stores a lock on `key` in the format of commit f3d1101, but without a TTL, as a tool that copies data without
+    /// Stores a lock on `key` in storage format 0, but without a TTL, as a tool that copies data without
     /// leases would. Returns the name that an operator has to delete.
     fn copy_hold(&self, key: &Key) -> impl Future<Output = Result<String>> + Send {
         let _ = key;

@@ -34,7 +34,7 @@ use crate::{
 const MAX_PER_REQUEST: usize = 64;
 
 /// How long a permit counts as held if it could not be locked although the mirror shows it as free. The mirror may be
-/// lagging, or the holder may be an older client that leaves no record.
+/// lagging, or the holder may have no record, like the placeholder of an evicted one.
 const BUSY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The longest delay before a failed cleanup is retried.

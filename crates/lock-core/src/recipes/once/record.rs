@@ -47,7 +47,7 @@ pub struct RunRecord {
     /// The earlier runs of this schedule that were skipped and are still pending.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(super) skipped: Vec<String>,
-    /// The schedule's period in milliseconds. It is `None` for a named run, and in records from older versions.
+    /// The schedule's period in milliseconds. It is `None` for a named run, and if the stored record has no `every`.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(super) period: Option<u128>,
 }

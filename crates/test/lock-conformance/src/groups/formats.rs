@@ -49,7 +49,7 @@ async fn a_newer_format_is_rejected(fx: &AnyFixture) {
     release(take(&client(fx).await, &fresh_key()).await).await;
 }
 
-/// A lock that an older version wrote is respected. If it has no TTL, a waiter gets an error with the lock's name
+/// A stored lock in format 0 is respected. If it has no TTL, a waiter gets an error with the lock's name
 /// instead of waiting forever.
 async fn a_lock_without_a_ttl_is_reported(fx: &AnyFixture) {
     let key = fresh_key();

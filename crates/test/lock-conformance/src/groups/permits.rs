@@ -404,28 +404,28 @@ async fn invalid_semaphores_are_rejected(fx: &AnyFixture) {
     release(take(&locker, &name, limit).await).await;
 }
 
-/// Older versions lock the keys of the permits directly. They never share a permit with this version, and each gets a
+/// A client that locks the keys of the permits directly never shares a permit with a semaphore, and each gets a
 /// permit that the other releases.
 async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
     let name = fresh_key();
-    let old = client(fx).await;
-    let new = client(fx).await;
+    let plain = client(fx).await;
+    let queued = client(fx).await;
     let [first, second]: [Key; 2] =
         [0, 1].map(|index| Key::new(&format!("{name}#permit{index}")).expect("a short key"));
-    let _kept: LockGuard = acquire(&old, &first).await;
-    let direct: LockGuard = acquire(&old, &second).await;
-    assert_all_held(&new, &name, 2).await;
-    let waiter: JoinHandle<Result<Permit>> = enqueue(fx, &new, &name, [&first, &second]).await;
+    let _kept: LockGuard = acquire(&plain, &first).await;
+    let direct: LockGuard = acquire(&plain, &second).await;
+    assert_all_held(&queued, &name, 2).await;
+    let waiter: JoinHandle<Result<Permit>> = enqueue(fx, &queued, &name, [&first, &second]).await;
     let token = direct.fencing_token();
     direct.release().await.expect("the lock must still be held");
     let permit: Permit = granted(waiter).await;
     assert_eq!(permit.key(), &second, "the other permit is still held");
     assert!(permit.fencing_token() > token, "the token must be larger than {token}: {permit:?}");
-    assert_held(&old, &second).await;
-    let waiter = wait(&old, second.as_str());
+    assert_held(&plain, &second).await;
+    let waiter = wait(&plain, second.as_str());
     release(permit).await;
     let _direct: LockGuard = served(waiter).await;
-    assert_all_held(&new, &name, 2).await;
+    assert_all_held(&queued, &name, 2).await;
 }
 
 /// `close` fails a waiter as `Closed`, and leaves nothing in the queue that would keep a permit from other clients.
