@@ -91,7 +91,7 @@ impl LeaseStore for Arc<Server> {
         future::pending().await
     }
 
-    async fn undo(&self, _: &Claim) -> Result<()> {
+    async fn undo(&self, _: &Claim, _: impl FnMut() + Send) -> Result<()> {
         self.max_undos_in_flight.fetch_max(self.undos_in_flight.fetch_add(1, SeqCst) + 1, SeqCst);
         time::sleep(Duration::from_millis(200)).await; // why: a slow server, at which requests pile up
         self.undos_in_flight.fetch_sub(1, SeqCst);

@@ -123,9 +123,9 @@ impl LeaseStore for FaultyStore {
         self.send(Operation::Release, claim, |store, claim| async move { store.release(&claim).await }).await
     }
 
-    async fn undo(&self, claim: &Claim) -> Result<()> {
+    async fn undo(&self, claim: &Claim, _: impl FnMut() + Send) -> Result<()> {
         drop(self.in_flight.write().await);
-        self.send(Operation::Undo, claim, |store, claim| async move { store.undo(&claim).await }).await
+        self.send(Operation::Undo, claim, |store, claim| async move { store.undo(&claim, || ()).await }).await
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {

@@ -179,7 +179,7 @@ impl LeaseStore for BuggyStore {
         Ok(if self.has(Bug::ReleaseAlwaysSucceeds) { Released::Freed } else { released })
     }
 
-    async fn undo(&self, claim: &Claim) -> Result<()> {
+    async fn undo(&self, claim: &Claim, _: impl FnMut() + Send) -> Result<()> {
         let abandoned = self.abandoned.lock().get(&claim.owner()).copied();
         let is_skipped = match (self.bug, abandoned) {
             (Some(Bug::NoUndoOnCancel), Some(after)) => after < TIMEOUT_THRESHOLD,

@@ -72,7 +72,7 @@ impl LeaseStore for Store {
         true
     }
 
-    async fn undo(&self, claim: &Claim) -> Result<()> {
+    async fn undo(&self, claim: &Claim, _: impl FnMut() + Send) -> Result<()> {
         self.release(claim).await.map(drop)
     }
 

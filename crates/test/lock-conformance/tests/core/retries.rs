@@ -36,7 +36,7 @@ impl LeaseStore for Scripted {
         Ok(Released::Freed)
     }
 
-    async fn undo(&self, _: &Claim) -> Result<()> {
+    async fn undo(&self, _: &Claim, _: impl FnMut() + Send) -> Result<()> {
         Ok(())
     }
 
