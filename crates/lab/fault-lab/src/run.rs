@@ -72,33 +72,26 @@ impl Worker {
     /// Runs one scenario, and retries on new servers if the run is invalid.
     fn run(&mut self, store: &Store, scenario: &Scenario, seed: u64) -> Result<Outcome> {
         const MAX_RUNS: u32 = 3;
-        let mut outcome =
-            run_once(self.servers(scenario)?, store, scenario, seed, |lab| scenario.inject(lab))?;
+        let mut outcome = run_once(self.servers(scenario)?, store, scenario, seed)?;
         for _ in 1..MAX_RUNS {
             if outcome.verdict != Verdict::Invalid {
                 break;
             }
             // The servers may be the reason why the run was invalid.
             self.0 = None;
-            let retry = run_once(self.servers(scenario)?, store, scenario, seed, |lab| scenario.inject(lab))?;
+            let retry = run_once(self.servers(scenario)?, store, scenario, seed)?;
             outcome = Outcome { was_retried: true, elapsed: outcome.elapsed + retry.elapsed, ..retry };
         }
         Ok(outcome)
     }
 }
 
-/// Calls `inject` in a new lab, and checks the resulting history.
-pub(crate) fn run_once(
-    servers: &Servers,
-    store: &Store,
-    scenario: &Scenario,
-    seed: u64,
-    inject: impl FnOnce(&Lab<'_>) -> Result<()>,
-) -> Result<Outcome> {
+/// Runs `scenario` in a new lab, and checks the resulting history.
+fn run_once(servers: &Servers, store: &Store, scenario: &Scenario, seed: u64) -> Result<Outcome> {
     let started = Instant::now();
     let lab = Lab::new(scenario.backend, scenario.rules(), servers, store, seed);
     let ticker = Ticker::start(&lab.history);
-    let result = inject(&lab);
+    let result = scenario.inject(&lab);
     drop(ticker);
     let (events, log) = lab.take_logs();
     let report = checker::check(&lab.rules, &events, &log);
@@ -121,7 +114,7 @@ pub(crate) fn run_once(
 const TIMING_DEPENDENT: [Invariant; 5] =
     [Invariant::Progress, Invariant::Loss, Invariant::Leaks, Invariant::Errors, Invariant::Recovery];
 
-pub(crate) fn verdict_for(expected: Expected, report: &Report, has_failed: bool) -> Verdict {
+fn verdict_for(expected: Expected, report: &Report, has_failed: bool) -> Verdict {
     let found = |invariant| report.findings.iter().any(|finding| finding.invariant == invariant);
     let limitations = expected.limitation().map_or(&[][..], |(limitations, _)| limitations);
     let is_invalid = found(Invariant::Valid);

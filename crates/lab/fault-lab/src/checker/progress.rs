@@ -50,7 +50,6 @@ fn check_handoffs(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Na
             && let Some(since) = faults.healthy_since(free_since.max(oldest), start)
         {
             let gap = start.saturating_sub(since);
-            report.counts.max_handoff = report.counts.max_handoff.max(gap);
             if gap > rules.ttl + WAIT_MARGIN {
                 let text = format!("the lock stayed free for {} ms although it had a waiter", gap / MS);
                 report.add(Invariant::Progress, start, text, &[]);
@@ -90,18 +89,15 @@ fn check_loss_signal(attempt: &Attempt, report: &mut Report) {
     }
     let delay = |at: Option<Nanos>| at.map(|at| at.saturating_sub(deadline));
     match delay(attempt.lost) {
-        Some(delay) => {
-            report.counts.max_loss_delay = report.counts.max_loss_delay.max(delay);
-            if delay > MAX_LOSS_DELAY {
-                let text = format!("lost() resolved {} ms after the deadline", delay / MS);
-                report.add(Invariant::Loss, deadline + delay, text, &[attempt.number]);
-            }
+        Some(delay) if delay > MAX_LOSS_DELAY => {
+            let text = format!("lost() resolved {} ms after the deadline", delay / MS);
+            report.add(Invariant::Loss, deadline + delay, text, &[attempt.number]);
         }
         // Only a later check of the guard detected the loss.
         None if attempt.not_held.is_some() => {
             let text = "lost() never resolved although the lock was lost";
             report.add(Invariant::Loss, deadline, text, &[attempt.number]);
         }
-        None => {}
+        _ => {}
     }
 }
