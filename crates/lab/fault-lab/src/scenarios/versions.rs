@@ -19,10 +19,10 @@ fn client_of(version: Version) -> AgentOptions {
     AgentOptions { version: Some(version), ..AgentOptions::default() }
 }
 
-/// Three contending clients of the earlier version are upgraded one at a time under load, and then rolled back.
+/// Three contending clients of the last release are upgraded one at a time under load, and then rolled back.
 fn rolling_upgrade(lab: &Lab<'_>) -> Result<()> {
-    let mut clients = lab.load_with(|| client_of(Version::Earlier))?.agents;
-    for version in [Version::Current, Version::Earlier] {
+    let mut clients = lab.load_with(|| client_of(Version::Released))?.agents;
+    for version in [Version::Current, Version::Released] {
         let fault = lab.begin_fault(format!("each client is replaced by one of {version}"));
         for client in &mut clients {
             let next = lab.start_agent_with(client_of(version))?;
@@ -37,7 +37,7 @@ fn rolling_upgrade(lab: &Lab<'_>) -> Result<()> {
         fault.fired(format!("{} clients have exited", clients.len()));
         fault.end();
     }
-    for (holder, waiter) in [(Version::Current, Version::Earlier), (Version::Earlier, Version::Current)] {
+    for (holder, waiter) in [(Version::Current, Version::Released), (Version::Released, Version::Current)] {
         handoff_between_versions(lab, holder, waiter)?;
     }
     lab.finish(&Load::new(clients))
