@@ -162,8 +162,13 @@ impl Servers {
         }
     }
 
-    /// Deletes the key of `lock` on all Redis servers.
+    /// Deletes the row of `lock` on MySQL, or its key on all Redis servers.
     pub(crate) fn delete(&self, prefix: &str, lock: &str) -> Result<()> {
+        if let Some(server) = self.downcast::<Mysql>() {
+            let delete = format!("DELETE FROM lock_lease WHERE name = '{prefix} {lock}'; SELECT ROW_COUNT()");
+            ensure!(server.sql(&delete)? == "1", "the server has no row for {lock}");
+            return Ok(());
+        }
         let name = redis_name(prefix, lock, self.count())?;
         let delete = |index| Ok(self.redis(index).command(&["DEL", &name])?.as_int().unwrap_or(0));
         let deleted: i64 = (0..self.count()).map(delete).sum::<Result<_>>()?;

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use test_cluster::{Behaviour, Direction, Postgres, eventually};
+use test_cluster::{Behaviour, Direction, Mysql, Postgres, eventually};
 
-use super::{ALL, Expected, FaultSpec, Postgres as OnPostgres, REDIS, Redlock, Setnx};
+use super::{ALL, Expected, FaultSpec, Mysql as OnMysql, Postgres as OnPostgres, REDIS, Redlock, Setnx};
 use crate::{
     clock_shim::ClockShim,
     event::Invariant,
     lab::{Agent, AgentOptions, BOTH, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup, redis_name},
 };
 
-const REDIS_POSTGRES: &[super::Backend] = &[Setnx, Redlock, OnPostgres];
+const REDIS_SQL: &[super::Backend] = &[Setnx, Redlock, OnPostgres, OnMysql];
 
 const CLOCK_JUMP: Expected = Expected::Limitation(
     &[Invariant::Exclusion],
@@ -20,12 +20,12 @@ const CLOCK_JUMP: Expected = Expected::Limitation(
 );
 
 pub(super) const FAULTS: &[FaultSpec] = &[
-    FaultSpec::new(18, "server clocks jump a minute ahead", REDIS_POSTGRES, server_clocks_jump_forward)
+    FaultSpec::new(18, "server clocks jump a minute ahead", REDIS_SQL, server_clocks_jump_forward)
         .server_setup(ServerSetup::FakeClocks)
         .allow_overlap()
         .quick(&[Setnx])
-        .limitations(&[(Setnx, CLOCK_JUMP), (OnPostgres, CLOCK_JUMP)]),
-    FaultSpec::new(19, "server clocks jump three minutes back", REDIS_POSTGRES, server_clocks_jump_backward)
+        .limitations(&[(Setnx, CLOCK_JUMP), (OnPostgres, CLOCK_JUMP), (OnMysql, CLOCK_JUMP)]),
+    FaultSpec::new(19, "server clocks jump three minutes back", REDIS_SQL, server_clocks_jump_backward)
         .server_setup(ServerSetup::FakeClocks),
     FaultSpec::custom(20, "client's wall clock jumps an hour", ALL, client_clock_jumps)
         .quick(&[super::Local, Redlock]),
@@ -36,10 +36,15 @@ pub(super) const FAULTS: &[FaultSpec] = &[
 
 /// Offsets the clocks of `count` servers by `minutes`, and returns the evidence.
 fn step_clocks(lab: &Lab<'_>, count: usize, minutes: i64) -> Result<String> {
+    // The SQL backends only compare the clock with expiry times, so moving those the other way has the same effect.
     if let Some(server) = lab.servers.downcast::<Postgres>() {
-        // The locks only compare the clock with expiry times, so moving those the other way has the same effect.
         let update =
             format!("UPDATE lock_lease SET until = until - interval '{minutes} min' WHERE name <> ''");
+        return server.sql(&update).map(|_| format!("all leases expire {minutes} min earlier"));
+    }
+    if let Some(server) = lab.servers.downcast::<Mysql>() {
+        let update =
+            format!("UPDATE lock_lease SET expires = expires - {minutes} * 60000000 WHERE expires > 0");
         return server.sql(&update).map(|_| format!("all leases expire {minutes} min earlier"));
     }
     for shim in &lab.servers.shims[..count] {
@@ -88,8 +93,8 @@ fn hold_with_all_votes(lab: &Lab<'_>, holder: &Agent) -> Result<()> {
     })
 }
 
-/// On Redis, a clock that jumps backward prolongs a dead holder's lock until the clock is corrected. It affects no
-/// other lock, because a release doesn't depend on the clock.
+/// On Redis and MySQL, a clock that jumps backward prolongs a dead holder's lock until the clock is corrected. It
+/// affects no other lock, because a release doesn't depend on the clock.
 fn server_clocks_jump_backward(lab: &Lab<'_>, _: &Load) -> Result<()> {
     for is_dead in [true, false] {
         let holder = lab.start_agent()?;
@@ -100,7 +105,8 @@ fn server_clocks_jump_backward(lab: &Lab<'_>, _: &Load) -> Result<()> {
         let fault = lab.begin_fault("a majority of server clocks jumps three minutes back");
         fault.fired(step_clocks(lab, lab.servers.majority(), -3)?);
         if is_dead {
-            step_clocks(lab, lab.servers.majority(), 0)?;
+            // On MySQL, each step adds to the previous one.
+            step_clocks(lab, lab.servers.majority(), if lab.backend == OnMysql { 3 } else { 0 })?;
         }
         fault.end();
         if !is_dead {

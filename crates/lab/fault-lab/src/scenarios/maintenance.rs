@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
-use test_cluster::{EtcdCluster, Postgres, Redis, Sentinel, eventually, process, scaled};
+use test_cluster::{EtcdCluster, Mysql, Postgres, Proxy, Redis, Sentinel, eventually, process, scaled};
 
-use super::{ETCD_ZK, FaultSpec, Postgres as OnPostgres, SETNX};
+use super::{ETCD_ZK, FaultSpec, Mysql as OnMysql, Postgres as OnPostgres, SETNX};
 use crate::{
     event::Invariant,
     lab::{
-        AgentOptions, Lab, ServerSetup,
+        AgentOptions, Lab, ServerSetup, mysql,
         workload::{TIMEOUT, Workload},
     },
 };
@@ -26,6 +26,9 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         .server_setup(ServerSetup::Custom)
         .mixed()
         .quick(&[OnPostgres]),
+    FaultSpec::custom(75, "planned switchover", &[OnMysql], mysql_switchover)
+        .server_setup(ServerSetup::Custom)
+        .mixed(),
     FaultSpec::custom(75, "planned restart of the leader", ETCD_ZK, restart_leader).long_ttl().mixed(),
 ];
 
@@ -98,6 +101,18 @@ fn switchover(lab: &Lab<'_>) -> Result<()> {
         process::signal(pid, Signal::INT)?;
         wait_until("the fast shutdown", || Ok(!process::is_running(pid)))?;
         new.promote()?;
+        Ok(format!("{} was promoted", new.address()))
+    })
+}
+
+fn mysql_switchover(lab: &Lab<'_>) -> Result<()> {
+    let [old, new] = Mysql::semi_synchronous()?;
+    let balancer = Proxy::start(old.address())?;
+    maintain(lab, Some(test_cluster::mysql::url(balancer.port())), || {
+        old.sql("SET GLOBAL read_only = ON")?;
+        mysql::catch_up(&old, &new)?;
+        mysql::promote(&new)?;
+        balancer.retarget(new.address());
         Ok(format!("{} was promoted", new.address()))
     })
 }

@@ -8,16 +8,17 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use test_cluster::{
-    Behaviour, Direction, EtcdCluster, Postgres, Proxy, Redis, Server, ZooKeeperCluster, eventually,
+    Behaviour, Direction, EtcdCluster, Mysql, Postgres, Proxy, Redis, Server, ZooKeeperCluster, eventually,
 };
 
 use super::{
-    ETCD_ZK, Etcd, Expected, FaultSpec, Postgres as OnPostgres, REDIS, REDLOCK, REMOTE, Redlock, Setnx, Zk,
+    ETCD_ZK, Etcd, Expected, FaultSpec, Mysql as OnMysql, Postgres as OnPostgres, REDIS, REDLOCK, REMOTE,
+    Redlock, Setnx, Zk,
 };
 use crate::{
     agent::{Command, WritePause},
     event::{AcquireMode, Invariant},
-    lab::{Agent, AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup},
+    lab::{Agent, AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup, mysql},
 };
 
 const EXCLUSION: &[Invariant] = &[Invariant::Exclusion];
@@ -57,19 +58,20 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         .server_setup(ServerSetup::Isolable)
         .quick(ETCD_ZK),
     FaultSpec::new(31, "memory full", REDIS, memory_full).quick(&[Setnx]),
-    FaultSpec::custom(33, "failover to a replica that lags", &[Setnx, OnPostgres], failover)
+    FaultSpec::custom(33, "failover to a replica that lags", &[Setnx, OnPostgres, OnMysql], failover)
         .server_setup(ServerSetup::Custom)
         .allow_overlap()
-        .limitations(&[(Setnx, REPLICATION_LAG), (OnPostgres, REPLICATION_LAG)]),
-    FaultSpec::new(38, "lock deleted by an operator", REDIS, lock_deleted)
+        .limitations(&[(Setnx, REPLICATION_LAG), (OnPostgres, REPLICATION_LAG), (OnMysql, REPLICATION_LAG)]),
+    FaultSpec::new(38, "lock deleted by an operator", &[Setnx, Redlock, OnMysql], lock_deleted)
         .allow_overlap()
         .quick(&[Redlock])
         .limitations(&[
             (Setnx, Expected::Limitation(EXCLUSION, DELETED)),
+            (OnMysql, Expected::Limitation(EXCLUSION, DELETED)),
             // Deleting the key on one server after another can also delete a vote of the next holder.
             (Redlock, Expected::Limitation(&[Invariant::Exclusion, Invariant::Owner], DELETED)),
         ]),
-    FaultSpec::new(42, "servers restarted empty", &[Setnx, Redlock, Etcd, Zk], |lab, _| {
+    FaultSpec::new(42, "servers restarted empty", &[Setnx, Redlock, Etcd, Zk, OnMysql], |lab, _| {
         servers_lose_data(lab, false)
     })
     .allow_overlap()
@@ -142,6 +144,9 @@ fn servers_lose_data(lab: &Lab<'_>, to_snapshots: bool) -> Result<()> {
         snapshots.iter().try_for_each(Snapshot::restore)?;
     } else if lock_survives {
         (0..count).try_for_each(|index| lab.servers.redis(index).restart_without_data())?;
+    } else if let Some(server) = lab.servers.downcast::<Mysql>() {
+        server.sql("DROP TABLE lock_lease, lock_fence")?;
+        server.restart()?;
     } else {
         lab.servers.empty()?;
     }
@@ -320,6 +325,15 @@ fn failover(lab: &Lab<'_>) -> Result<()> {
             Ok(standby)
         };
         return fail_over_to_replica(lab, &primary, start_replica, Postgres::promote);
+    }
+    if lab.backend == OnMysql {
+        let [primary, replica] = mysql::asynchronous()?;
+        let start_replica = || {
+            mysql::catch_up(&primary, &replica)?;
+            replica.sql("STOP REPLICA")?;
+            Ok(replica)
+        };
+        return fail_over_to_replica(lab, &primary, start_replica, mysql::promote);
     }
     let master = Redis::start()?;
     let link = Proxy::start(master.address())?;

@@ -1,13 +1,14 @@
 //! A failover after which the old primary still accepts writes.
 
 use anyhow::{Result, bail, ensure};
+use lock_mysql::FENCE_SQL;
 use test_cluster::{Postgres, Redis, Server};
 
-use super::{Expected, FaultSpec, Postgres as OnPostgres, SETNX, Setnx};
+use super::{Expected, FaultSpec, Mysql as OnMysql, Postgres as OnPostgres, SETNX, Setnx};
 use crate::{
     agent::{Command, WritePause},
     event::{AcquireMode, Invariant, Response},
-    lab::{Agent, AgentOptions, Lab, ServerSetup},
+    lab::{Agent, AgentOptions, Lab, ServerSetup, mysql},
 };
 
 const KEY: &str = "kept";
@@ -17,61 +18,66 @@ const TWO_PRIMARIES: Expected = Expected::Limitation(
     "each primary has its own holder for as long as the old primary accepts writes",
 );
 
-pub(super) const FAULTS: &[FaultSpec] =
-    &[FaultSpec::custom(72, "failover while the old primary is reachable", &[Setnx, OnPostgres], failover)
-        .server_setup(ServerSetup::Custom)
-        .allow_overlap()
-        .quick(SETNX)
-        .limitations(&[(Setnx, TWO_PRIMARIES), (OnPostgres, TWO_PRIMARIES)])];
-
-trait Replicated: Server + Sized {
-    /// Starts a replica, waits until it has this server's data, and promotes it.
-    fn promoted_replica(&self) -> Result<Self>;
-
-    /// Fails if the server has a fence of its own, and that rejects `token`.
-    fn check_fence(&self, _prefix: &str, _token: u64) -> Result<()> {
-        Ok(())
-    }
-}
-
-impl Replicated for Redis {
-    fn promoted_replica(&self) -> Result<Self> {
-        let replica = Redis::builder().replica_of(self.port()).start()?;
-        replica.promote()?;
-        Ok(replica)
-    }
-}
-
-impl Replicated for Postgres {
-    fn promoted_replica(&self) -> Result<Self> {
-        let standby = self.standby()?;
-        standby.promote()?;
-        Ok(standby)
-    }
-
-    fn check_fence(&self, prefix: &str, token: u64) -> Result<()> {
-        self.sql(&format!("SELECT lock_fence('{KEY}', {token}, '{prefix}')")).map(drop)
-    }
-}
+pub(super) const FAULTS: &[FaultSpec] = &[FaultSpec::custom(
+    72,
+    "failover while the old primary is reachable",
+    &[Setnx, OnPostgres, OnMysql],
+    failover,
+)
+.server_setup(ServerSetup::Custom)
+.allow_overlap()
+.quick(SETNX)
+.limitations(&[(Setnx, TWO_PRIMARIES), (OnPostgres, TWO_PRIMARIES), (OnMysql, TWO_PRIMARIES)])];
 
 fn failover(lab: &Lab<'_>) -> Result<()> {
-    if lab.backend == OnPostgres { split(lab, &Postgres::start()?) } else { split(lab, &Redis::start()?) }
+    match lab.backend {
+        OnPostgres => {
+            let old = Postgres::start()?;
+            let promote = || old.standby().and_then(|new| new.promote().map(|()| new));
+            let fence = |token| format!("SELECT lock_fence('{KEY}', {token}, '{}')", lab.prefix);
+            split(lab, &old, promote, |server, token| server.sql(&fence(token)).map(drop))
+        }
+        OnMysql => {
+            let [old, new] = mysql::asynchronous()?;
+            let promote = || {
+                mysql::catch_up(&old, &new)?;
+                mysql::promote(&new).map(|()| new)
+            };
+            let fence =
+                |token| FENCE_SQL.replacen('?', &format!("'{KEY}'"), 1).replace('?', &format!("{token}"));
+            split(lab, &old, promote, |server, token| server.sql(&fence(token)).map(drop))
+        }
+        _ => {
+            let old = Redis::start()?;
+            let promote = || {
+                Redis::builder().replica_of(old.port()).start().and_then(|new| new.promote().map(|()| new))
+            };
+            split(lab, &old, promote, |_, _| Ok(()))
+        }
+    }
 }
 
-fn split<S: Replicated>(lab: &Lab<'_>, old: &S) -> Result<()> {
+/// `promote` returns a promoted replica that has the data of `old`. `check_fence` fails if a server has a fence of its
+/// own, and that rejects the token.
+fn split<S: Server>(
+    lab: &Lab<'_>,
+    old: &S,
+    promote: impl FnOnce() -> Result<S>,
+    check_fence: impl Fn(&S, u64) -> Result<()>,
+) -> Result<()> {
     let load = lab.load_with(|| AgentOptions::at(old.address()))?;
     let first = lab.start_agent_with(AgentOptions::at(old.address()))?;
     let first_token = acquire(&first)?;
 
     let fault = lab.begin_fault("a replica that has the lock is promoted, and the old primary keeps running");
-    let new: S = old.promoted_replica()?;
+    let new = promote()?;
     let second = lab.start_agent_with(AgentOptions::at(new.address()))?;
     let second_token = acquire(&second)?;
     lab.sleep(lab.ttl * 2);
     for (holder, server, token) in [(&second, &new, second_token), (&first, old, first_token)] {
         let verified = holder.call(Command::Verify { lock: KEY.to_owned() })?;
         ensure!(verified.is_ok(), "the overlap did not last for two TTLs: {verified:?}");
-        server.check_fence(&lab.prefix, token)?;
+        check_fence(server, token)?;
     }
     ensure!(second.work(KEY, WritePause::None)?, "the new holder could not write to the store");
     lab.expect(Invariant::Fencing, !first.work(KEY, WritePause::None)?, "the store rejects the old holder");
