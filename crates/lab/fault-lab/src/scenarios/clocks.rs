@@ -29,7 +29,9 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         .server_setup(ServerSetup::FakeClocks),
     FaultSpec::custom(20, "client's wall clock jumps an hour", ALL, client_clock_jumps)
         .quick(&[super::Local, Redlock]),
+    // A lock that ignores drift only overlaps for 1 % of its TTL, and another client must acquire it within that time.
     FaultSpec::new(54, "server clocks run 1 % fast", REDIS, server_clocks_run_fast)
+        .long_ttl()
         .server_setup(ServerSetup::FakeClocks)
         .allow_overlap(),
 ];
