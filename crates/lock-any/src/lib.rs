@@ -9,7 +9,6 @@ mod parse;
 mod protocol;
 mod schemes;
 mod secondary;
-mod text;
 
 pub use lock_core::{self, prelude::*};
 
@@ -18,5 +17,4 @@ pub use crate::{
     credentials::{Credentials, split_credentials},
     schemes::server_examples,
     secondary::SecondaryAddress,
-    text::text_of,
 };

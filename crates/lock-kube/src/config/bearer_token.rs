@@ -2,11 +2,12 @@
 
 use std::{fs, path::PathBuf};
 
+use encoding_rs::UTF_8;
 use hyper::header::HeaderValue;
 use lock_core::Result;
 use parking_lot::Mutex;
 
-use crate::config::files::{misconfigured, without_bom};
+use crate::config::files::misconfigured;
 
 /// The source of the `Authorization` header.
 pub(crate) struct BearerToken {
@@ -45,8 +46,9 @@ impl BearerToken {
 }
 
 pub(crate) fn bearer(token: &[u8]) -> Option<HeaderValue> {
-    let token: &[u8] = Some(without_bom(token).trim_ascii()).filter(|token| !token.is_empty())?;
-    let mut header = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok()?;
+    let (token, _, false) = UTF_8.decode(token) else { return None };
+    let token: &str = Some(token.trim()).filter(|token| !token.is_empty())?;
+    let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

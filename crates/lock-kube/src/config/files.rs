@@ -26,10 +26,6 @@ impl Pem {
     }
 }
 
-pub(crate) fn without_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
-}
-
 /// Returns the error for settings that cannot be used.
 pub(crate) fn misconfigured(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()

@@ -9,6 +9,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use encoding_rs::UTF_8;
 use lock_core::{
     Credential, CredentialProvider, Error, ErrorKind, Result,
     backend::{TlsReloader, command_output},
@@ -18,7 +19,7 @@ use tokio::time;
 
 use crate::{
     config::{
-        files::{Pem, misconfigured, without_bom},
+        files::{Pem, misconfigured},
         kubectl::{items, text},
         tls::certified_key,
     },
@@ -141,7 +142,7 @@ pub(crate) fn certificate(credential: &Credential) -> Option<&str> {
 
 /// Parses an `ExecCredential`, or returns what is wrong with it. The secret is empty if it has no token.
 fn parse_output(output: &[u8], version: &Value) -> Result<Credential, String> {
-    let output: Value = serde_json::from_slice(without_bom(output)).map_err(|_| "it is not JSON")?;
+    let output: Value = serde_json::from_str(&UTF_8.decode(output).0).map_err(|_| "it is not JSON")?;
     if output["apiVersion"] != *version {
         return Err(format!("its `apiVersion` must be {version}, as in the kubeconfig"));
     }

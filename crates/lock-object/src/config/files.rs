@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::PathBuf};
 
+use encoding_rs::UTF_8;
 use lock_core::{Error, Result};
 
 use crate::config::{environment::Environment, invalid_settings};
@@ -28,9 +29,8 @@ impl File {
     fn read(path: PathBuf) -> Result<Self> {
         let mut file = Self { path, text: String::new() };
         match fs::read(&file.path) {
-            Ok(bytes) if bytes.contains(&0) => return Err(file.error("it is not UTF-8; save it as UTF-8")),
             Ok(bytes) => {
-                file.text = normalize(&String::from_utf8_lossy(&bytes)).map_err(|line| {
+                file.text = normalize(&UTF_8.decode(&bytes).0).map_err(|line| {
                     file.error(&format!("line {line} is neither `[section]` nor `name = value`"))
                 })?;
             }
@@ -45,17 +45,15 @@ impl File {
     }
 }
 
-/// Rewrites what `aws-config` would reject or misread: a BOM, indentation, quoted section names, `name: value` and
-/// nested comments. Lines keep their numbers.
+/// Rewrites what `aws-config` would reject or misread: indentation, quoted section names, `name: value` and nested
+/// comments. Lines keep their numbers.
 ///
 /// Fails with the number of a malformed line, which `aws-config` might log and skip.
 fn normalize(text: &str) -> Result<String, usize> {
     let mut normalized = String::new();
     // The indentation of a line such as `s3 =`, under which settings are nested.
     let mut parent: Option<usize> = None;
-    for (line, number) in
-        text.replace('\u{feff}', "").replace("\r\n", "\n").split(['\n', '\r']).zip(1_usize..)
-    {
+    for (line, number) in text.replace("\r\n", "\n").split(['\n', '\r']).zip(1_usize..) {
         let indentation: usize = line.len() - line.trim_start().len();
         let line: &str = without_comment(line).trim();
         if line.starts_with('[') {
@@ -92,6 +90,8 @@ mod tests {
     #[test]
     fn layout_and_comments_do_not_change_a_file() {
         let clean = ["[default]", "key=a#b:c=", "s3=", " addressing_style=path", "region=auto"];
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
         let mut random = StdRng::seed_from_u64(1);
         let mut pick = |choices: &[&'static str]| *choices.choose(&mut random).unwrap();
         for _ in 0..500 {
@@ -102,7 +102,11 @@ mod tests {
                 let mut comment = || pick(&["", " ", " # é = [x]", "\t; a"]);
                 text += &[margin, &line, comment(), newline, comment(), newline].concat();
             }
-            assert!(normalize(&text).unwrap().lines().filter(|line| !line.is_empty()).eq(clean), "{text:?}");
+            fs::write(&path, &text).unwrap();
+            assert!(
+                File::read(path.clone()).unwrap().text.lines().filter(|line| !line.is_empty()).eq(clean),
+                "{text:?}"
+            );
         }
     }
 }

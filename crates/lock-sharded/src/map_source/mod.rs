@@ -112,8 +112,9 @@ impl MapSource {
             let message = format!("invalid shard map in {self:?}: {reason}");
             Error::new(ErrorKind::InvalidInput, message).without_effect()
         };
-        let text = lock_any::text_of(&bytes)
-            .ok_or_else(|| invalid_map(&"it is not UTF-8 text; save it as UTF-8"))?;
+        let (text, _, false) = encoding_rs::UTF_8.decode(&bytes) else {
+            return Err(invalid_map(&"it is not UTF-8 text; save it as UTF-8"));
+        };
         let map = serde_json::from_str(&text).map_err(|error| invalid_map(&error))?;
         Ok(Snapshot { map, bytes, version })
     }

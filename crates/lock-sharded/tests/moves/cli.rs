@@ -30,7 +30,6 @@ fn map_file_can_be_utf8_or_utf16() -> Result<()> {
         with_bom.clone().into_bytes(),
         utf16(u16::to_le_bytes, &with_bom),
         utf16(u16::to_be_bytes, &with_bom),
-        utf16(u16::to_le_bytes, plain),
     ] {
         let output = run(&map, "find orders/42")?;
         ensure!(output.stdout == b"\"orders/42\" is in slot 223, which the map assigns to a\n", "{output:?}");

@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
+use encoding_rs::UTF_8;
 use lock_any::{
     Address, CredentialProvider, Error, ErrorKind, SecondaryAddress, lock_core::backend::command_output,
-    text_of,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time;
@@ -175,7 +175,9 @@ fn command_failed(problem: &str) -> Error {
 }
 
 fn parse(bytes: &[u8]) -> Result<String, &'static str> {
-    match text_of(bytes).ok_or("is not valid text; save it as UTF-8")?.trim_end_matches(['\r', '\n']) {
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    match text.trim_end_matches(['\r', '\n']) {
+        text if is_malformed || text.contains('\0') => Err("is not valid text; save it as UTF-8"),
         "" => Err("is empty"),
         text if text.contains('\n') => Err(SEVERAL_LINES),
         password => Ok(password.to_owned()),

@@ -291,9 +291,11 @@ fn password_is_not_visible_in_the_process_list() -> Result<()> {
         fs::write(&file, contents)?;
         fixture.assert_exit(0, args)?;
     }
-    fs::write(&file, "s3cr/et@\n \n")?;
-    let (code, _, stderr) = run(&mut fixture.lockctl(args))?;
-    assert!(code == 78 && stderr.contains("several lines"), "{stderr}");
+    for (contents, problem) in [(&b"s3cr/et@\n \n"[..], "several lines"), (&utf16[2..], "save it as UTF-8")] {
+        fs::write(&file, contents)?;
+        let (code, _, stderr) = run(&mut fixture.lockctl(args))?;
+        assert!(code == 78 && stderr.contains(problem), "{stderr}");
+    }
 
     fs::set_permissions(&file, PermissionsExt::from_mode(0o644))?;
     let (_, stderr) = fixture.assert_exit(78, args)?;

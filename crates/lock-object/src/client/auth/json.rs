@@ -1,6 +1,7 @@
 //! The JSON in which a container's agent or a `credential_process` returns credentials.
 
 use chrono::DateTime;
+use encoding_rs::UTF_8;
 use lock_core::Credential;
 use serde_json::Value;
 
@@ -8,7 +9,7 @@ use crate::config::settings::access_key;
 
 /// The error quotes nothing from `bytes`.
 pub(super) fn parse(bytes: &[u8]) -> Result<Credential, String> {
-    let json: Value = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes))
+    let json: Value = serde_json::from_str(&UTF_8.decode(bytes).0)
         .map_err(|error| format!("its output is not JSON: {error}"))?;
     let field = |name: &str| json[name].as_str().ok_or_else(|| format!("its output has no {name}"));
     let token: Option<&str> = field("SessionToken").or(field("Token")).ok();

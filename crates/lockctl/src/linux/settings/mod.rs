@@ -13,7 +13,8 @@ use std::{
     time::Duration,
 };
 
-use lock_any::{Address, Options, lock_core::backend::is_wrapping, text_of};
+use encoding_rs::UTF_8;
+use lock_any::{Address, Options, lock_core::backend::is_wrapping};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
@@ -267,9 +268,11 @@ fn read_config(explicit: Option<&Path>) -> Result<Config, ExitReason> {
         return Ok(Config::default());
     };
     let invalid = |message: String| config_error(format!("{}: {message}", file.display()));
-    let (text, metadata) =
-        read_text(&file).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
-    let text = text.ok_or_else(|| invalid("the file is not valid text; save it as UTF-8".to_owned()))?;
+    let (bytes, metadata) =
+        read_file(&file).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
+    let (text, _, false) = UTF_8.decode(&bytes) else {
+        return Err(invalid("the file is not valid text; save it as UTF-8".to_owned()));
+    };
     // The parser's error includes the line, and its message quotes the value. Both may contain a password.
     let config: Config = toml::from_str(&text).map_err(|error| {
         let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
@@ -289,12 +292,12 @@ fn without_value(message: &str) -> String {
     }
 }
 
-/// Returns the file's text, and the metadata of the same file, even if it is being replaced.
-fn read_text(file: &Path) -> io::Result<(Option<String>, Metadata)> {
+/// Returns the file's contents, and the metadata of the same file, even if it is being replaced.
+fn read_file(file: &Path) -> io::Result<(Vec<u8>, Metadata)> {
     let mut file = File::open(file)?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    Ok((text_of(&bytes), file.metadata()?))
+    Ok((bytes, file.metadata()?))
 }
 
 fn config_error(message: String) -> ExitReason {
