@@ -1,3 +1,6 @@
 //! Helpers that the crates of this workspace share. They are not part of the API, and can change in any release.
 
-pub use crate::{request::progress::Progress, util::first_warning::is_first_warning};
+pub use crate::{
+    request::progress::Progress,
+    util::{duration::parse_duration, first_warning::is_first_warning},
+};

@@ -2,6 +2,7 @@
 
 pub(crate) mod cause;
 pub(crate) mod clock;
+pub(crate) mod duration;
 pub(crate) mod expiring_map;
 pub(crate) mod first_warning;
 pub(crate) mod future;

@@ -6,6 +6,7 @@ mod output;
 use std::{io, process::ExitCode, time::Duration};
 
 use clap::{Parser, Subcommand};
+use lock_core::__private::parse_duration;
 use lock_sharded::{MapSource, Options, Slots, Step};
 use tracing::Level;
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
@@ -20,8 +21,8 @@ struct Cli {
     /// Key prefix of the locks. Must match the prefix that your applications use
     #[arg(long, default_value = "lock", global = true)]
     prefix: String,
-    /// TTL of this tool's own migration lock, in seconds. If the tool is killed, the next run waits up to this long
-    #[arg(long, default_value = "10", value_parser = seconds, global = true)]
+    /// TTL of this tool's own migration lock. If the tool is killed, the next run waits up to this long
+    #[arg(long, default_value = "10s", value_parser = parse_duration, global = true)]
     ttl: Duration,
     /// Print one JSON object per line, for each event or slot
     #[arg(long, global = true)]
@@ -77,8 +78,8 @@ enum Command {
         /// The cluster to open the slots on
         #[arg(long, required_unless_present = "retire")]
         to: Option<String>,
-        /// The longest TTL of any application that used the old cluster, in seconds, such as 60s. Holders may
-        /// consider their locks held for this long
+        /// The longest TTL of any application that used the old cluster, such as 60s. Holders may consider their
+        /// locks held for this long
         #[arg(long, value_parser = longest_ttl, required_unless_present = "retire")]
         longest_ttl: Option<Duration>,
         /// Confirm that the old cluster is shut down and will stay down. A client that can still reach it keeps its
@@ -112,16 +113,10 @@ struct Move {
     stop_before: Option<Step>,
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds =
-        text.trim_end_matches('s').parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.ok_or_else(|| format!("expected a number of seconds, but got {text:?}"))
-}
-
 /// Warns about a number without a unit, because a key can have two holders if it was meant as minutes.
 fn longest_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = seconds(text)?;
-    if !text.ends_with('s') {
+    let ttl = parse_duration(text)?;
+    if text.trim().parse::<f64>().is_ok() {
         tracing::warn!("--longest-ttl {text} means {text} seconds; write {text}s to confirm that");
     }
     Ok(ttl)
