@@ -2,5 +2,9 @@
 
 pub use crate::{
     request::progress::Progress,
-    util::{duration::parse_duration, first_warning::is_first_warning},
+    util::{
+        duration::parse_duration,
+        first_warning::is_first_warning,
+        query::{format_query, parse_query, percent_decode_strictly, query_pairs},
+    },
 };

@@ -11,4 +11,5 @@ mod manual_links;
 pub(crate) mod mutex;
 pub(crate) mod paused_time;
 pub(crate) mod precompiled;
+pub(crate) mod query;
 pub(crate) mod url_trim;

@@ -309,7 +309,7 @@ mod tests {
             ("a:1?ca=x,b:1", "after the last endpoint"),
             ("a:1?ca=x&cacert=y", "more than once"),
             ("a:1?cert=x", "both cert=FILE and key=FILE"),
-            ("a:1?ca=", "the path of a file"),
+            ("a:1?ca=", "`ca` is empty"),
             ("a:1?cafile=x", "unknown parameter `cafile`"),
             ("http://a:1?ca=x", "require https"),
         ] {

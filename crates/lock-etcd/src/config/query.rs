@@ -2,8 +2,11 @@
 
 use std::fmt;
 
-use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use lock_core::{
+    __private::{format_query, parse_query},
+    Error, ErrorKind, Result,
+};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
 
@@ -23,28 +26,8 @@ impl TlsFiles {
                 "the query must come after the last endpoint; write a comma in a path as %2C",
             ));
         }
-        let (mut ca, mut cert, mut key) = (None, None, None);
-        for parameter in query.split('&').filter(|parameter| !parameter.chars().all(is_wrapping)) {
-            let (name, value) = parameter.split_once('=').unwrap_or_default();
-            let name = name.trim_matches(is_wrapping).to_ascii_lowercase();
-            let is_word = !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_".contains(c));
-            let file: &mut Option<String> = match name.as_str() {
-                "ca" | "cacert" => &mut ca,
-                "cert" => &mut cert,
-                "key" => &mut key,
-                _ if is_word => {
-                    return Err(invalid(&format!("unknown parameter `{name}`; use ca, cert or key")));
-                }
-                _ => return Err(invalid("each parameter must have the form name=FILE")),
-            };
-            let path = percent_decode_str(value.trim_matches(is_wrapping)).decode_utf8().unwrap_or_default();
-            if path.is_empty() || path.contains("-----BEGIN") {
-                return Err(invalid(&format!("`{name}` must be the path of a file")));
-            }
-            if file.replace(path.into_owned()).is_some() {
-                return Err(invalid(&format!("`{name}` is given more than once")));
-            }
-        }
+        let [ca, cert, key] =
+            parse_query(query, ["ca|cacert", "cert", "key"]).map_err(|problem| invalid(&problem))?;
         if cert.is_some() != key.is_some() {
             return Err(invalid("a client certificate needs both cert=FILE and key=FILE"));
         }
@@ -62,13 +45,8 @@ pub(super) fn invalid(problem: &str) -> Error {
 
 impl fmt::Display for TlsFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let identity = self.identity.iter().flat_map(|(cert, key)| [("cert", cert), ("key", key)]);
-        let mut separator = '?';
-        for (name, path) in self.ca.iter().map(|ca| ("ca", ca)).chain(identity) {
-            write!(f, "{separator}{name}={}", utf8_percent_encode(path, ESCAPED))?;
-            separator = '&';
-        }
-        Ok(())
+        let (cert, key) = self.identity.clone().unzip();
+        f.write_str(&format_query([("ca", self.ca.clone()), ("cert", cert), ("key", key)], ESCAPED))
     }
 }
 

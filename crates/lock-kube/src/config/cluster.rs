@@ -1,9 +1,6 @@
 //! The server, namespace and credentials of a client.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::{HeaderMap, header::HeaderValue};
@@ -53,7 +50,7 @@ impl Config {
         namespace: String,
         provider: Option<&CredentialProvider>,
     ) -> Result<Self> {
-        let pem = |file: &Option<PathBuf>| file.as_deref().map(Pem::from_file).transpose();
+        let pem = |file: &Option<String>| file.as_deref().map(Path::new).map(Pem::from_file).transpose();
         let tls = TlsSettings {
             ca: pem(&server.ca)?,
             cert: pem(&server.cert)?,
@@ -62,7 +59,7 @@ impl Config {
         };
         let credentials: Credentials = match (provider, &server.token_file) {
             (Some(provider), _) => Credentials::Provider(provider.clone()),
-            (None, Some(file)) => Credentials::Token(BearerToken::from_file(file.clone())?),
+            (None, Some(file)) => Credentials::Token(BearerToken::from_file(file.into())?),
             (None, None) => Credentials::None,
         };
         let endpoint: Endpoint = server.endpoint.clone();
@@ -91,8 +88,8 @@ impl Config {
             );
             misconfigured(message).with_source(error)
         })?;
-        let ca = Some(directory.join("ca.crt"));
-        let token_file = Some(directory.join("token"));
+        let [ca, token_file] =
+            ["ca.crt", "token"].map(|name| Some(directory.join(name).display().to_string()));
         Self::from_server(
             &Server { endpoint, ca, token_file, cert: None, key: None },
             namespace.trim().to_owned(),

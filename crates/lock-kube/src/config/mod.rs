@@ -12,15 +12,22 @@ pub(crate) mod resolve;
 pub(crate) mod tls;
 mod verifier;
 
-use std::{fmt, path::PathBuf, str::FromStr};
+use std::{fmt, str::FromStr};
 
-use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use lock_core::{
+    __private::{format_query, parse_query, query_pairs},
+    CredentialProvider, Error, ErrorKind, Result,
+    backend::is_wrapping,
+};
+use percent_encoding::{AsciiSet, CONTROLS};
 
 use crate::config::endpoint::Endpoint;
 
 /// The characters of a parameter that cannot appear literally in a URL.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b'\'').add(b',');
+
+/// The parameters of a URL that specifies a server.
+const FILES: [&str; 4] = ["ca", "token-file", "cert", "key"];
 
 /// The beginnings of the tokens of service accounts, OpenShift, EKS and GKE, of PEM, and of PEM in base64.
 const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-----", "LS0tLS"];
@@ -103,10 +110,10 @@ pub struct Target {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Server {
     pub(crate) endpoint: Endpoint,
-    pub(crate) ca: Option<PathBuf>,
-    pub(crate) token_file: Option<PathBuf>,
-    pub(crate) cert: Option<PathBuf>,
-    pub(crate) key: Option<PathBuf>,
+    pub(crate) ca: Option<String>,
+    pub(crate) token_file: Option<String>,
+    pub(crate) cert: Option<String>,
+    pub(crate) key: Option<String>,
 }
 
 impl Target {
@@ -199,16 +206,11 @@ impl FromStr for Target {
         if location.contains([':', '.', '/']) {
             return Err(invalid("a server must start with https:// or http://"));
         }
-        let mut target = Self::from_environment();
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            target = match parameter.strip_prefix("context=") {
-                Some(_) if target.context.is_some() => return Err(invalid("`context` appears twice")),
-                Some(name) => target.with_context(&percent_decode_str(name).decode_utf8_lossy())?,
-                None => {
-                    return Err(invalid("parameters other than `context` only work together with a server"));
-                }
-            };
+        if query_pairs(query).any(|(name, _)| !name.trim().eq_ignore_ascii_case("context")) {
+            return Err(invalid("parameters other than `context` only work together with a server"));
         }
+        let [context] = parse_query(query, ["context"]).map_err(|problem| invalid(&problem))?;
+        let target = Self { context, ..Self::from_environment() };
         if location.is_empty() { Ok(target) } else { target.with_namespace(location) }
     }
 }
@@ -222,32 +224,20 @@ fn with_server(location: &str, query: &str) -> Result<Target> {
     let (base, namespace) =
         path.rsplit_once('/').ok_or_else(|| invalid("the namespace is missing after the server"))?;
     endpoint.path = base.to_owned();
-    let mut server = Server { endpoint, ca: None, token_file: None, cert: None, key: None };
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        let file: &mut Option<PathBuf> = match name {
-            "ca" => &mut server.ca,
-            "token-file" => &mut server.token_file,
-            "cert" => &mut server.cert,
-            "key" => &mut server.key,
-            "token" => return Err(invalid("it cannot contain a token, so pass `token-file` instead")),
-            _ => {
-                return Err(invalid(
-                    "with a server, the only parameters are `ca`, `token-file`, `cert` and `key`",
-                ));
-            }
-        };
-        if value.is_empty() || is_secret(value) {
+    if query_pairs(query).any(|(name, _)| name == "token") {
+        return Err(invalid("it cannot contain a token, so pass `token-file` instead"));
+    }
+    let files = parse_query(query, FILES).map_err(|problem| invalid(&problem))?;
+    for (name, file) in FILES.iter().zip(&files).filter(|(_, file)| file.is_some()) {
+        if file.as_deref().is_some_and(is_secret) {
             return Err(invalid(&format!("`{name}` must be the path of a file")));
         }
-        let path = percent_decode_str(value).decode_utf8_lossy().into_owned();
-        if file.replace(path.into()).is_some() {
-            return Err(invalid(&format!("`{name}` appears twice")));
-        }
-        if !server.endpoint.is_tls {
+        if !endpoint.is_tls {
             return Err(invalid(&format!("`{name}` requires https://")));
         }
     }
+    let [ca, token_file, cert, key] = files;
+    let server = Server { endpoint, ca, token_file, cert, key };
     if server.cert.is_some() != server.key.is_some() {
         return Err(invalid("`cert` and `key` must be used together"));
     }
@@ -284,22 +274,10 @@ impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let namespace: &str = self.namespace.as_deref().unwrap_or_default();
         let Some(Server { endpoint, ca, token_file, cert, key }) = &self.server else {
-            return match &self.context {
-                Some(context) => {
-                    write!(f, "kube:{namespace}?context={}", utf8_percent_encode(context, ESCAPED))
-                }
-                None => write!(f, "kube:{namespace}"),
-            };
+            return write!(f, "kube:{namespace}{}", format_query([("context", &self.context)], ESCAPED));
         };
-        write!(f, "kube:{endpoint}/{namespace}")?;
-        let mut separator: char = '?';
-        for (name, file) in [("ca", ca), ("token-file", token_file), ("cert", cert), ("key", key)] {
-            if let Some(file) = file {
-                write!(f, "{separator}{name}={}", utf8_percent_encode(&file.to_string_lossy(), ESCAPED))?;
-                separator = '&';
-            }
-        }
-        Ok(())
+        let query: String = format_query(FILES.into_iter().zip([ca, token_file, cert, key]), ESCAPED);
+        write!(f, "kube:{endpoint}/{namespace}{query}")
     }
 }
 
@@ -343,7 +321,7 @@ mod tests {
             ("kube://secret:6443/jobs", "https:// or http://"),
             ("kube:Secret_secret", "lowercase letters"),
             ("kube:?context=", "is empty"),
-            ("kube:?context=a&context=b", "twice"),
+            ("kube:?context=a&context=b", "more than once"),
             ("kube:-a", "hyphen"),
             ("kube:jobs?ca=secret", "together with a server"),
             ("kube:https://secret:6443/", "the namespace is missing"),
@@ -355,8 +333,9 @@ mod tests {
             ("kube:https://host/a?token=secret", "`token-file`"),
             ("kube:https://host/a?token-file=eyJsecret", "the path of a file"),
             ("kube:https://host/a?token-file=sha256~secret", "the path of a file"),
-            ("kube:https://host/a?secret", "the only parameters"),
-            ("kube:https://host/a?ca=a&ca=b", "twice"),
+            ("kube:https://host/a?secret", "name=value"),
+            ("kube:https://host/a?a=secret", "the only parameters"),
+            ("kube:https://host/a?ca=a&ca=b", "more than once"),
             ("kube:https://host/a?cert=a", "used together"),
             ("kube:http://host/a?token-file=a", "requires https://"),
         ] {

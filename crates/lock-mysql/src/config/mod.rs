@@ -61,7 +61,9 @@ impl Target {
                 "the scheme can't select TLS; write mysql://, and add ssl-mode=verify_identity",
             ));
         }
-        let url = parse(url.trim_matches(is_wrapping)).ok_or_else(|| invalid_url(SYNTAX))?;
+        let mut url = parse(url.trim_matches(is_wrapping)).ok_or_else(|| invalid_url(SYNTAX))?;
+        // `Url` reads and writes a space as `+`, but paths can contain a plus.
+        url.set_query(url.query().map(|query| query.replace('+', "%2B")).as_deref());
         let mut address = url.clone();
         address.set_query(None);
         let (mut native, mut tls) = (address.clone(), Tls::default());
@@ -83,6 +85,7 @@ impl Target {
             }
             address.query_pairs_mut().append_pair(&original, &value);
         }
+        address.set_query(address.query().map(|query| query.replace('+', "%20")).as_deref());
         let opts = Opts::from_url(native.as_str()).map_err(|error| invalid_url(&error.to_string()))?;
         tls.sends_password = opts.enable_cleartext_plugin() && opts.socket().is_none();
         tls.check()?;

@@ -9,6 +9,7 @@ fn pasted_urls_are_accepted() {
     for (url, expected) in [
         (" 'MySQL://ann:secret@db/shop'\r\n", "mysql://db:3306/shop"),
         ("mysql://db/shop?host=db&port=3306&database=shop&schema=public", "mysql://db:3306/shop"),
+        ("mysql://db/shop?socket=/a+b%20c", "mysql://db:3306/shop?socket=/a%2Bb%20c"),
         ("mariadb+pymysql://[::1]:1/shop", "mysql://[::1]:1/shop"),
         (
             "mysql://db/shop?charset=latin1&timezone=%2B01:00&statement-cache-capacity=0",

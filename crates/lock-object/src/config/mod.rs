@@ -11,13 +11,20 @@ pub(crate) mod settings;
 
 use std::{fmt, str::FromStr};
 
-use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
-use percent_encoding::percent_decode_str;
+use lock_core::{
+    __private::{format_query, parse_query},
+    CredentialProvider, Error, ErrorKind, Result,
+    backend::is_wrapping,
+};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str};
 use reqwest::Url;
 
 use self::{choice::Choice, environment::Environment};
 pub(crate) use crate::config::profile::Profile;
 use crate::protocol::parse_path;
+
+/// The characters of a parameter that cannot appear literally in a URL.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'\'').add(b'%').add(b'&');
 
 /// A path in an S3 bucket, and the settings for connecting to it.
 ///
@@ -167,42 +174,23 @@ impl Target {
                 "the bucket must be a name of letters, digits, dots, hyphens and underscores",
             ));
         }
-        let mut target = Self {
+        let names = ["region", "endpoint", "profile", "ca|ca_bundle", "session_token"];
+        let [region, endpoint, profile, ca, session_token] =
+            parse_query(query, names).map_err(|problem| invalid(&problem))?;
+        if session_token.is_some() && credentials.is_none() {
+            return Err(invalid("session_token requires an access key in the URL"));
+        }
+        let target = Self {
             bucket: bucket.to_owned(),
             path: parse_path(&decode(path)?)?.into(),
-            region: None,
-            endpoint: None,
-            profile: None,
-            ca: None,
+            region: region.as_deref().map(check_region).transpose().map_err(invalid)?,
+            endpoint: endpoint.as_deref().map(check_endpoint).transpose().map_err(invalid)?,
+            profile,
+            ca,
             credentials,
-            session_token: None,
+            session_token,
             provider: None,
         };
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let previous: Option<String> = match parameter.split_once('=') {
-                Some(("region", region)) => target.region.replace(check_region(region).map_err(invalid)?),
-                Some(("endpoint", url)) => {
-                    target.endpoint.replace(check_endpoint(&decode(url)?).map_err(invalid)?)
-                }
-                Some(("profile" | "ca" | "ca_bundle", "")) => {
-                    return Err(invalid("profile and ca cannot be empty"));
-                }
-                Some(("profile", name)) => target.profile.replace(decode(name)?),
-                Some(("ca" | "ca_bundle", path)) => target.ca.replace(decode(path)?),
-                Some(("session_token", _)) if target.credentials.is_none() => {
-                    return Err(invalid("session_token requires an access key in the URL"));
-                }
-                Some(("session_token", token)) => target.session_token.replace(decode(token)?),
-                _ => {
-                    return Err(invalid(
-                        "the only parameters are region, endpoint, profile, ca and session_token",
-                    ));
-                }
-            };
-            if previous.is_some() {
-                return Err(invalid("a parameter is given twice"));
-            }
-        }
         if target.ca.is_some() && target.endpoint().is_some_and(|url| url.starts_with("http://")) {
             return Err(invalid("ca requires an https endpoint"));
         }
@@ -355,19 +343,9 @@ impl fmt::Display for Target {
         if !self.path.is_empty() {
             write!(f, "/{}", self.path.replace('%', "%25").replace('?', "%3F").replace('@', "%40"))?;
         }
-        let mut separator: char = '?';
-        for (name, value) in [
-            ("region", &self.region),
-            ("endpoint", &self.endpoint),
-            ("profile", &self.profile),
-            ("ca", &self.ca),
-        ] {
-            if let Some(value) = value {
-                write!(f, "{separator}{name}={}", value.replace('%', "%25").replace('&', "%26"))?;
-                separator = '&';
-            }
-        }
-        Ok(())
+        let Self { region, endpoint, profile, ca, .. } = self;
+        let pairs = [("region", region), ("endpoint", endpoint), ("profile", profile), ("ca", ca)];
+        f.write_str(&format_query(pairs, ESCAPED))
     }
 }
 

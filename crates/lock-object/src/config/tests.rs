@@ -77,8 +77,9 @@ fn an_error_names_the_problem_but_not_the_secret() {
         ("s3://id:secret@127.0.0.1:9000/jobs", "?endpoint="),
         ("s3://jobs/secret//a", "empty"),
         ("s3://jobs?password=secret", "only parameters"),
-        ("s3://jobs?region=", "the region must be"),
-        ("s3://jobs?region=a&region=b", "twice"),
+        ("s3://jobs?region=", "`region` is empty"),
+        ("s3://jobs?region=a/b", "the region must be"),
+        ("s3://jobs?region=a&region=b", "more than once"),
         ("s3://jobs?endpoint=localhost:9000", "http://host:port"),
         ("s3://jobs?endpoint=http://id:secret@host", "cannot contain credentials"),
     ] {

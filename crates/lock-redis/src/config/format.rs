@@ -1,6 +1,6 @@
 //! Formats a target as a URL without credentials.
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 use redis::{Client, ConnectionAddr};
 
 use crate::config::{
@@ -87,9 +87,6 @@ fn hosts(clients: &[Client]) -> Option<String> {
 
 fn socket_path(client: &Client) -> String {
     // These characters would terminate the path, or be taken for a list separator.
-    let encoded = |character| match character {
-        '%' | '?' | '#' | ',' | ';' | ' ' => format!("%{:02X}", u32::from(character)),
-        _ => String::from(character),
-    };
-    client.get_connection_info().addr().to_string().chars().map(encoded).collect()
+    const RESERVED: &AsciiSet = &CONTROLS.add(b'%').add(b'?').add(b'#').add(b',').add(b';').add(b' ');
+    utf8_percent_encode(&client.get_connection_info().addr().to_string(), RESERVED).to_string()
 }

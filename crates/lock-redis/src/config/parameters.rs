@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use lock_core::Result;
+use lock_core::{__private::query_pairs, Result};
 use percent_encoding::percent_decode_str;
 
 use crate::error::invalid_input;
@@ -63,10 +63,7 @@ pub(super) struct Parameters<'a>(Vec<(&'a str, Option<&'a str>)>);
 impl<'a> Parameters<'a> {
     /// Adds the pairs of `query`, except those that the client library has `used`.
     pub(super) fn add(&mut self, query: &'a str, used: &[&str]) {
-        let split =
-            |pair: &'a str| pair.split_once('=').map_or((pair, None), |(name, value)| (name, Some(value)));
-        let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(split);
-        self.0.extend(pairs.filter(|(name, _)| !used.contains(name)));
+        self.0.extend(query_pairs(query).filter(|(name, _)| !used.contains(name)));
     }
 
     pub(super) fn append(&mut self, other: Self) {

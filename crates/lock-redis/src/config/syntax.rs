@@ -81,9 +81,14 @@ fn syntax_problem(url: &str) -> Option<&'static str> {
 
 /// Percent-encodes the characters that would cut the credentials short. They have no other meaning before an `@`.
 fn escape_credentials(url: &str) -> Cow<'_, str> {
-    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.contains("unix")) else {
-        return Cow::Borrowed(url);
-    };
+    if Parts::of(url).is_socket {
+        // The client library would read a `+` in `?pass=` as a space.
+        return Cow::Owned(
+            url.split_once('?')
+                .map_or(url.into(), |(path, query)| format!("{path}?{}", query.replace('+', "%2B"))),
+        );
+    }
+    let Some((scheme, rest)) = url.split_once("://") else { return Cow::Borrowed(url) };
     match rest.rsplit_once('@') {
         Some((credentials, server)) if credentials.contains(['/', '?', '#']) => {
             let credentials = credentials.replace('/', "%2F").replace('?', "%3F").replace('#', "%23");

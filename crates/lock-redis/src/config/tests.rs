@@ -22,6 +22,7 @@ fn urls_of_other_clients_have_one_canonical_form() {
             "rediss://a:6379?accept_eviction=true&ca=/a%2Bb",
         ),
         ("unix:///a?pass=x@secret&db=1&accept_eviction=true", "unix:///a?db=1&accept_eviction=true"),
+        ("unix:///a+b?pass=a+b&password=a%2Bb", "unix:///a+b"),
         ("redis://a?MaxTTL=90S&Replicas=2", "redis://a:6379?replicas=2&max_ttl=1m30s"),
         // These parameters agree with the rest of the URL, or are harmless.
         ("redis://a?db=0&ssl=false&ssl_cert_reqs=CERT_NONE&ca=&addr=&port=6379&timeout=5", "redis://a:6379"),

@@ -46,13 +46,10 @@ impl MapKey {
 /// Reads the files in a query that [`Target`] has validated and normalized.
 #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
 fn read_tls_files(query: &str) -> Result<lock_etcd::etcd_client::TlsOptions, Error> {
-    use lock_core::backend::read_pem;
+    use lock_core::{__private::parse_query, backend::read_pem};
     use lock_etcd::etcd_client::{Certificate, Identity, TlsOptions};
 
-    let [ca, cert, key] = ["ca=", "cert=", "key="].map(|name| {
-        let path = query.split('&').find_map(|parameter| parameter.strip_prefix(name))?;
-        Some(read_pem(&*percent_encoding::percent_decode_str(path).decode_utf8_lossy()))
-    });
+    let [ca, cert, key] = parse_query(query, ["ca", "cert", "key"])?.map(|path| path.map(read_pem));
     let tls = TlsOptions::new().ca_certificates(ca.transpose()?.map(Certificate::from_pem));
     Ok(match cert.zip(key) {
         Some((cert, key)) => tls.identity(Identity::from_pem(cert?, key?)),

@@ -1,7 +1,10 @@
 //! The parameters at the end of a connection string. Errors never quote a value, which could be a secret.
 
-use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use lock_core::{
+    __private::{format_query, parse_query, query_pairs},
+    Error, ErrorKind, Result,
+};
+use percent_encoding::{AsciiSet, CONTROLS};
 
 #[cfg(feature = "tls")]
 use crate::config::tls::Tls;
@@ -38,15 +41,17 @@ pub(crate) fn is_misplaced(addresses: &str) -> bool {
 /// Returns whether `addresses` contains one of our parameters, which would then have no effect.
 pub(crate) fn hides_parameter(addresses: &str) -> bool {
     let mut pairs = addresses.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
-    addresses.contains('?') && pairs.any(|(name, _)| index(name).is_some())
-}
-
-fn index(name: &str) -> Option<usize> {
-    NAMES.iter().position(|known| known.eq_ignore_ascii_case(name.trim()))
+    addresses.contains('?') && pairs.any(|(name, _)| NAMES.contains(&&*name.trim().to_ascii_lowercase()))
 }
 
 pub(super) fn apply(query: &str, mut target: Target) -> Result<Target> {
-    let [tls, ca, cert, key, acl] = values(query)?;
+    if query_pairs(query).any(|(name, _)| matches!(&*name.to_ascii_lowercase(), "password" | "pass" | "pwd"))
+    {
+        return Err(invalid(
+            "the password is in the wrong place; lockctl and lock-any accept zk://user:password@host",
+        ));
+    }
+    let [tls, ca, cert, key, acl] = parse_query(query, NAMES).map_err(|problem| invalid(&problem))?;
     target.acl = acl;
     if cert.is_some() != key.is_some() {
         return Err(invalid("`cert` and `key` must be specified together"));
@@ -72,57 +77,16 @@ pub(super) fn apply(query: &str, mut target: Target) -> Result<Target> {
     }
 }
 
-/// Returns the decoded values in the order of [`NAMES`].
-fn values(query: &str) -> Result<[Option<String>; NAMES.len()]> {
-    let mut values = [const { None }; NAMES.len()];
-    for pair in query.split('&').filter(|pair| !pair.trim().is_empty()) {
-        let (name, value) =
-            pair.split_once('=').ok_or_else(|| invalid("write each parameter as name=value"))?;
-        let index = index(name).ok_or_else(|| match &*name.to_ascii_lowercase() {
-            "password" | "pass" | "pwd" => invalid(
-                "the password is in the wrong place; lockctl and lock-any accept zk://user:password@host",
-            ),
-            _ => invalid(&format!("unknown parameter {name:?}; expected one of: {}", NAMES.join(", "))),
-        })?;
-        let problem = match percent_decode_str(value.trim_matches(is_wrapping)).decode_utf8() {
-            _ if values[index].is_some() => "appears more than once",
-            Err(_) => "is not valid UTF-8",
-            Ok(value) if value.is_empty() => "is empty",
-            Ok(value) if value.contains("-----BEGIN") => "must be the path of a file, not its contents",
-            Ok(value) => {
-                values[index] = Some(value.into_owned());
-                continue;
-            }
-        };
-        return Err(invalid(&format!("`{}` {problem}", NAMES[index])));
-    }
-    Ok(values)
-}
-
 pub(super) fn format(target: &Target) -> String {
-    let mut pairs = Vec::new();
-    let mut add =
-        |name: &str, value: &str| pairs.push(format!("{name}={}", utf8_percent_encode(value, RESERVED)));
-    if target.uses_tls() {
-        add("tls", "true");
-    }
+    let mut pairs = vec![("tls", target.uses_tls().then(|| "true".to_owned()))];
     #[cfg(feature = "tls")]
     for (name, file) in target.tls.iter().flat_map(Tls::files) {
-        add(name, &super::tls::display(file));
+        pairs.push((name, Some(super::tls::display(file))));
     }
-    if let Some(acl) = target.acl.as_ref().filter(|acl| !acl.to_ascii_lowercase().contains("digest:")) {
-        add("acl", acl);
-    }
-    let (addresses, query) = (target.addresses(), pairs.join("&"));
-    if hides_parameter(addresses) {
-        format!("{SEPARATOR}{query}")
-    } else if query.is_empty() && split(addresses).0 == addresses {
-        query
-    } else if split(&format!("{addresses}?{query}")).0 == addresses {
-        format!("?{query}")
-    } else {
-        format!("{SEPARATOR}{query}")
-    }
+    pairs.push(("acl", target.acl.clone().filter(|acl| !acl.to_ascii_lowercase().contains("digest:"))));
+    let (addresses, query) = (target.addresses(), format_query(pairs, RESERVED));
+    let is_clear = !hides_parameter(addresses) && split(&format!("{addresses}{query}")).0 == addresses;
+    if is_clear { query } else { format!("{SEPARATOR}{}", query.trim_start_matches('?')) }
 }
 
 fn invalid(problem: &str) -> Error {
@@ -162,7 +126,7 @@ mod tests {
     #[test]
     fn errors_name_the_problem_but_no_value() {
         for (text, problem) in [
-            ("a?ssl=secret", "unknown parameter \"ssl\""),
+            ("a?ssl=secret", "unknown parameter `ssl`"),
             ("zk://?acl=x", "a host is missing"),
             ("a?secret", "name=value"),
             ("a?tls=secret", "true or false"),

@@ -2,7 +2,10 @@
 
 use std::{iter::Peekable, str::Chars};
 
-use lock_core::{Key, Result};
+use lock_core::{
+    __private::{percent_decode_strictly, query_pairs},
+    Result,
+};
 use percent_encoding::percent_decode_str;
 
 use super::{
@@ -115,20 +118,16 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
     if !hosts.is_empty() || !ports.is_empty() {
         parameters.push("port", decoded(&ports));
     }
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let Some((name, value)) = pair.split_once('=') else {
-            return Err(invalid("a URL parameter has no `=`; write `&` inside a value as %26"));
-        };
+    for (name, value) in query_pairs(query) {
+        let value =
+            value.ok_or_else(|| invalid("a URL parameter has no `=`; write `&` inside a value as %26"))?;
         if let Some(setting) = server_setting(name, value) {
             parameters.server_settings.extend(setting);
             continue;
         }
         match &*String::from_utf8_lossy(&decoded(name)) {
             // A schema name with a malformed escape is used exactly as it is written.
-            "schema" => match Key::from_percent_encoded(value) {
-                Some(schema) => parameters.push("schema", schema.as_str()),
-                None => parameters.push("schema", value),
-            },
+            "schema" => parameters.push("schema", &*percent_decode_strictly(value).unwrap_or(value.into())),
             // For JDBC, `ssl=true` includes verification. For libpq, it doesn't.
             "ssl" if value.eq_ignore_ascii_case("true") && scheme.starts_with("jdbc:") => {
                 parameters.push("ssl", "verify-full")
