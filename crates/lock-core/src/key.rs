@@ -3,8 +3,12 @@
 use std::fmt;
 
 use compact_str::CompactString;
+use percent_encoding::percent_encode_byte;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    util::query::percent_decode_strictly,
+};
 
 /// The name of a lock: any UTF-8 string of 1 to [`MAX_LEN`](Self::MAX_LEN) bytes.
 ///
@@ -83,14 +87,12 @@ impl Key {
     #[doc(hidden)]
     #[must_use]
     pub fn percent_encoded(&self, keep: impl Fn(u8) -> bool) -> String {
-        const HEX: &[u8; 16] = b"0123456789ABCDEF";
         let mut encoded = String::with_capacity(self.0.len());
         for byte in self.0.bytes() {
             if byte.is_ascii() && byte != b'%' && keep(byte) {
                 encoded.push(char::from(byte));
             } else {
-                let digits = [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]];
-                encoded.extend(['%', char::from(digits[0]), char::from(digits[1])]);
+                encoded.push_str(percent_encode_byte(byte));
             }
         }
         encoded
@@ -101,23 +103,7 @@ impl Key {
     #[doc(hidden)]
     #[must_use]
     pub fn from_percent_encoded(encoded: &str) -> Option<Self> {
-        let mut name = Vec::with_capacity(encoded.len());
-        let mut rest = encoded.as_bytes();
-        while let [first, tail @ ..] = rest {
-            rest = tail;
-            if *first != b'%' {
-                name.push(*first);
-                continue;
-            }
-            let (digits, tail) = tail.split_at_checked(2)?;
-            name.push(
-                u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16)
-                    .ok()
-                    .filter(|_| digits[0] != b'+')?,
-            );
-            rest = tail;
-        }
-        Self::new(std::str::from_utf8(&name).ok()?).ok()
+        Self::new(&percent_decode_strictly(encoded)?).ok()
     }
 }
 

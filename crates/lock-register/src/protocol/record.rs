@@ -6,6 +6,7 @@ use std::{
 };
 
 use lock_core::{
+    __private::percent_decode_strictly,
     Error, ErrorKind, Eviction, FencingToken, Identity, Key, Result,
     backend::{EVICTION_RETENTION, FORMAT, check_format},
 };
@@ -145,7 +146,11 @@ impl State {
 
 fn optional<T>(text: &str, name: &str, parse: impl FnOnce(String) -> Option<T>) -> Result<Option<T>> {
     let value: Option<&str> = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.map(|value| unescape(value).and_then(parse).ok_or_else(|| unreadable(name))).transpose()
+    value
+        .map(|value| {
+            percent_decode_strictly(value).map(String::from).and_then(parse).ok_or_else(|| unreadable(name))
+        })
+        .transpose()
 }
 
 fn required<T>(text: &str, name: &str, parse: impl FnOnce(String) -> Option<T>) -> Result<T> {
@@ -160,7 +165,8 @@ fn unreadable(field: &str) -> Error {
     Error::new(ErrorKind::UnsafeConfig, message).without_effect()
 }
 
-/// Percent-encodes `%` and the ASCII control characters, so that `value` fits on one line.
+/// Percent-encodes `%` and the ASCII control characters, so that `value` fits on one line. The library would
+/// also encode everything outside ASCII, which would change the stored format.
 fn escape(value: &str) -> String {
     let mut escaped = String::with_capacity(value.len());
     for char in value.chars() {
@@ -171,17 +177,6 @@ fn escape(value: &str) -> String {
         }
     }
     escaped
-}
-
-fn unescape(escaped: &str) -> Option<String> {
-    let mut parts = escaped.split('%');
-    let mut value = parts.next()?.to_owned();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        value.push(char::from(u8::from_str_radix(digits, 16).ok().filter(u8::is_ascii)?));
-        value.push_str(rest);
-    }
-    Some(value)
 }
 
 #[cfg(test)]
