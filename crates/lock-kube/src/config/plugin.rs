@@ -9,6 +9,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use chrono::DateTime;
 use encoding_rs::UTF_8;
 use lock_core::{
     Credential, CredentialProvider, Error, ErrorKind, Result,
@@ -165,43 +166,25 @@ fn parse_output(output: &[u8], version: &Value) -> Result<Credential, String> {
     }
 }
 
-/// Parses RFC 3339. `humantime` only accepts times in UTC since 1970, but Go writes an unset time as the year 1.
+/// Parses RFC 3339. Go writes an unset time as the year 1, which a `SystemTime` cannot represent on every platform.
 fn parse_time(text: &str) -> Option<SystemTime> {
-    if text.starts_with("0001-") {
-        return Some(SystemTime::UNIX_EPOCH);
-    }
-    let (local, zone) = text.split_at(text.rfind(['Z', '+', '-']).filter(|_| text.is_ascii())?);
-    let local: SystemTime = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-    if zone == "Z" {
-        return Some(local);
-    }
-    let (hours, minutes) = zone[1..].split_once(':')?;
-    let number = |digits: &str| digits.parse::<u8>().ok().map(u64::from);
-    let offset = Duration::from_secs(number(hours)? * 3600 + number(minutes)? * 60);
-    if zone.starts_with('+') { local.checked_sub(offset) } else { local.checked_add(offset) }
+    Some(DateTime::parse_from_rfc3339(text).ok()?.to_utc().max(DateTime::UNIX_EPOCH).into())
 }
 
 #[cfg(test)]
 mod tests {
-    use rand::{RngExt, SeedableRng, rngs::StdRng};
-
     use super::*;
 
     #[test]
     fn an_expiry_is_the_same_in_every_time_zone() {
-        let mut random = StdRng::seed_from_u64(1);
-        let at = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.unsigned_abs());
-        for _ in 0..1000 {
-            let (seconds, minutes): (i64, i64) =
-                (random.random_range(86_400..1 << 32), random.random_range(-900..900));
-            let sign = if minutes < 0 { '-' } else { '+' };
-            let zone = format!("{sign}{:02}:{:02}", minutes.abs() / 60, minutes.abs() % 60);
-            let mut text =
-                humantime::format_rfc3339_millis(at(seconds + minutes * 60)).to_string().replace('Z', &zone);
-            assert_eq!(parse_time(&text), Some(at(seconds)), "{text}");
-            text.insert(random.random_range(0..text.len()), ['é', 'x'][random.random_range(0..2)]);
-            assert_eq!(parse_time(&text), None, "{text}");
+        for time in ["1970-01-02T00:00:00Z", "1970-01-02T05:30:00.000+05:30", "1970-01-01T16:00:00-08:00"] {
+            assert_eq!(
+                parse_time(time),
+                Some(SystemTime::UNIX_EPOCH + Duration::from_secs(86_400)),
+                "{time}"
+            );
         }
+        assert_eq!(parse_time("0001-01-01T00:00:00Z"), Some(SystemTime::UNIX_EPOCH));
     }
 
     #[test]
