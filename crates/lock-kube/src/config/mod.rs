@@ -2,7 +2,6 @@
 
 pub(crate) mod bearer_token;
 pub(crate) mod cluster;
-mod crypto;
 pub(crate) mod endpoint;
 pub(crate) mod files;
 mod kubeconfig;

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use lock_core::{Result, backend::TlsReloader};
+use lock_core::{Result, backend::TlsReloader, crypto_providers};
 use rustls::{
     ClientConfig, InconsistentKeys,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
@@ -12,7 +12,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::config::{
-    crypto::crypto_provider,
     files::{Pem, misconfigured},
     verifier::Verifier,
 };
@@ -46,7 +45,7 @@ impl Tls {
         let server_name: ServerName<'static> = ServerName::try_from(name.to_owned())
             .map_err(|_| misconfigured(format!("{name:?} is not a valid host name for TLS")))?;
         let roots = settings.ca.is_none().then(|| rustls_native_certs::load_native_certs().certs);
-        let default_verifier = Arc::new(Verifier::new(roots.unwrap_or_default(), settings.is_insecure));
+        let default_verifier = Arc::new(Verifier::new(roots.unwrap_or_default(), settings.is_insecure)?);
         let (verifier, client_key) = Default::default();
         Ok(Self { settings, server_name, default_verifier, verifier, client_key })
     }
@@ -66,12 +65,12 @@ impl Tls {
         let verifier: Arc<Verifier> = match ca {
             Some(ca) => {
                 let load =
-                    move || Ok(Verifier::new(certificates("CA certificate", &ca.read()?)?, false).into());
+                    move || Ok(Verifier::new(certificates("CA certificate", &ca.read()?)?, false)?.into());
                 self.verifier.reload(load).await?
             }
             None => Arc::clone(&self.default_verifier),
         };
-        let builder = ClientConfig::builder_with_provider(crypto_provider())
+        let builder = ClientConfig::builder_with_provider(crypto_providers!().choose()?)
             .with_safe_default_protocol_versions()
             .map_err(|error| misconfigured(format!("the installed crypto provider is unusable: {error}")))?
             .dangerous()
@@ -94,7 +93,7 @@ pub(super) fn certified_key(cert: &[u8], key: &[u8]) -> Result<CertifiedKey> {
     // The parser's error can quote the key, so it is left out.
     let key: PrivateKeyDer<'static> = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| misconfigured("the client key is not an unencrypted key in PEM format"))?;
-    let key: Arc<dyn SigningKey> = crypto_provider().key_provider.load_private_key(key).map_err(|_| {
+    let key: Arc<dyn SigningKey> = crypto_providers!().choose()?.key_provider.load_private_key(key).map_err(|_| {
         misconfigured(
             "the client key is damaged or not supported; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519 \
              (not P-521), or connect through `kubectl proxy`",

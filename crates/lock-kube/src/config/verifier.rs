@@ -11,8 +11,6 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use crate::config::crypto::crypto_provider;
-
 #[derive(Debug)]
 pub(super) struct Verifier {
     trusted: Vec<CertificateDer<'static>>,
@@ -22,11 +20,11 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    pub(super) fn new(trusted: Vec<CertificateDer<'static>>, is_insecure: bool) -> Self {
+    pub(super) fn new(trusted: Vec<CertificateDer<'static>>, is_insecure: bool) -> lock_core::Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let algorithms = crypto_provider().signature_verification_algorithms;
-        Self { trusted, roots, is_insecure, algorithms }
+        let algorithms = lock_core::crypto_providers!().choose()?.signature_verification_algorithms;
+        Ok(Self { trusted, roots, is_insecure, algorithms })
     }
 }
 
@@ -91,7 +89,7 @@ mod tests {
             parameters.not_after = date_time_ymd(year, 1, 1);
             parameters.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
         });
-        let verifier = Verifier::new(vec![valid.clone(), expired.clone()], false);
+        let verifier = Verifier::new(vec![valid.clone(), expired.clone()], false).unwrap();
         let accepted =
             [(&valid, "api"), (&valid, "web"), (&other, "api"), (&expired, "api")].map(|(cert, host)| {
                 verifier
