@@ -241,13 +241,30 @@ fn a_wrapper_around_kubectl_can_have_its_own_kubeconfig() -> Result<()> {
 }
 
 #[test]
-fn an_unreachable_server_causes_a_warning_about_the_ignored_proxy() -> Result<()> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let address: SocketAddr = listener.local_addr()?;
-    thread::spawn(move || listener.incoming().for_each(drop));
-    let fixture = Fixture::new("proxy", format!("kube:https://{address}/default"))?;
-    let proxy = format!("http://me:secret@{address}");
-    assert_output(fixture.lockctl(["ls"]).env("HTTPS_PROXY", proxy), 69, "HTTPS_PROXY is ignored")
+fn https_proxy_is_used_without_showing_its_password() -> Result<()> {
+    let config = Kubeconfig::new()?;
+    let (proxy, requests) = start_proxy(config.server.at(0).address())?;
+    let list = |settings: &str, proxy: &str| -> Result<Command> {
+        let mut command: Command = config.lockctl("file", settings, &["ls"])?;
+        command.env("HTTPS_PROXY", proxy).env_remove("NO_PROXY").env_remove("no_proxy");
+        Ok(command)
+    };
+    assert_output(&mut list(CA, &proxy.to_string())?, 0, "")?;
+    ensure!(requests.try_recv().is_err(), "a loopback address was proxied");
+    for (proxy, code, expected) in [
+        (&*format!("http://me:a@secret%2F@{proxy}"), 0, ""),
+        ("me:a/secret@127.0.0.1:1", 69, "through the proxy http://127.0.0.1:1"),
+        ("socks5://me:secret@127.0.0.1:1", 64, "HTTPS_PROXY must have the form"),
+    ] {
+        let mut command: Command = list("insecure-skip-tls-verify: true", proxy)?;
+        let address: String = config.server.at(0).address().to_string();
+        config.write("config", &config.fixture.read("config").replace(&address, "api.invalid"))?;
+        assert_output(&mut command, code, expected)?;
+    }
+    let lines: Vec<String> = requests.try_iter().collect();
+    assert_eq!(lines[0], "CONNECT api.invalid:443 HTTP/1.1");
+    ensure!(lines.contains(&"Proxy-Authorization: Basic bWU6YUBzZWNyZXQv".to_owned()), "{lines:?}");
+    Ok(())
 }
 
 /// Starts an HTTP proxy that only connects to `server`. Returns its address and the lines that it receives.

@@ -66,7 +66,7 @@ impl Client {
         let tls: Option<Tls> = endpoint.is_tls.then(|| Tls::new(tls, &endpoint.host)).transpose()?;
         Ok(Self {
             server: format!("kube:{endpoint}/{namespace}"),
-            pool: Pool::new(endpoint.clone(), proxy, tls, runtime.clone()),
+            pool: Pool::new(endpoint.clone(), proxy, tls, request_timeout, runtime.clone()),
             watches: Arc::new(Semaphore::new(MAX_WATCHES)),
             endpoint,
             namespace,

@@ -1,6 +1,6 @@
 //! Opens and reuses HTTP/1.1 connections to the API server.
 
-use std::{env, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use http_body_util::Full;
 use hyper::{
@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     client::dial::dial,
-    config::{endpoint::Endpoint, tls::Tls},
+    config::{endpoint::Endpoint, proxy::Proxy, tls::Tls},
     error,
 };
 
@@ -38,8 +38,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The connections of one locker.
 pub(crate) struct Pool {
     endpoint: Endpoint,
-    proxy: Option<Endpoint>,
+    proxy: Option<Proxy>,
     tls: Option<Arc<Tls>>,
+    connect_timeout: Duration,
     /// Drives all connections, so that renewals never depend on the application's threads.
     runtime: Handle,
     /// Each connection with the time when it was last used. The most recent one is last.
@@ -49,28 +50,18 @@ pub(crate) struct Pool {
 impl Pool {
     pub(crate) fn new(
         endpoint: Endpoint,
-        proxy: Option<Endpoint>,
+        proxy: Option<Proxy>,
         tls: Option<Tls>,
+        connect_timeout: Duration,
         runtime: Handle,
     ) -> Self {
-        Self { endpoint, proxy, tls: tls.map(Arc::new), runtime, idle: Mutex::default() }
+        Self { endpoint, proxy, tls: tls.map(Arc::new), connect_timeout, runtime, idle: Mutex::default() }
     }
 
     /// Fails if the certificates or the key are unusable.
     pub(crate) async fn check_tls(&self) -> Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         tls.load(None).await.map(drop)
-    }
-
-    /// Logs a warning if kubectl may use a proxy that these connections don't use.
-    pub(crate) fn warn_of_ignored_proxy(&self) {
-        let is_set = |name: &str| env::var_os(name).is_some_and(|value| !value.is_empty());
-        if self.tls.is_some() && self.proxy.is_none() && (is_set("HTTPS_PROXY") || is_set("https_proxy")) {
-            tracing::warn!(
-                "HTTPS_PROXY is ignored for Kubernetes; if the API server is behind a proxy, use a kubeconfig \
-                 that has a `proxy-url`"
-            );
-        }
     }
 
     /// Returns an idle connection that is still open, if there is one.
@@ -98,17 +89,22 @@ impl Pool {
     /// Opens a new connection. Dropping the future stops the attempt.
     pub(crate) async fn open(&self, plugin_certificate: Option<String>) -> Result<Connection> {
         let endpoint = self.endpoint.clone();
-        let proxy: Option<Endpoint> = self.proxy.clone();
+        let proxy: Option<Proxy> = self.proxy.clone();
         let tls: Option<Arc<Tls>> = self.tls.clone();
-        let (mut sender, receiver) = oneshot::channel::<io::Result<Connection>>();
+        let timeout: Duration = self.connect_timeout;
+        let (mut sender, receiver) = oneshot::channel::<Result<Connection>>();
         self.runtime.spawn(async move {
             let handshake = async {
-                let stream = dial(&endpoint, proxy.as_ref()).await?;
+                let stream = dial(&endpoint, proxy.as_ref(), timeout).await?;
                 let stream: Box<dyn Stream> = match tls {
-                    Some(tls) => Box::new(tls.connect(stream, plugin_certificate).await?),
+                    Some(tls) => {
+                        Box::new(tls.connect(stream, plugin_certificate).await.map_err(error::not_connected)?)
+                    }
                     None => Box::new(stream),
                 };
-                http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)
+                http1::handshake(TokioIo::new(stream))
+                    .await
+                    .map_err(|error| error::not_connected(io::Error::other(error)))
             };
             let result = tokio::select! {
                 result = handshake => result,
@@ -123,7 +119,7 @@ impl Pool {
                 Err(error) => _ = sender.send(Err(error)),
             }
         });
-        let connection = receiver.await.map_err(|_| runtime_ended())?.map_err(error::not_connected)?;
+        let connection = receiver.await.map_err(|_| runtime_ended())??;
         restart_timeout();
         Ok(connection)
     }

@@ -1,7 +1,8 @@
-//! Bearer tokens, which Kubernetes rotates while a pod is running.
+//! Authorization headers, above all for bearer tokens, which Kubernetes rotates while a pod is running.
 
 use std::{fs, path::PathBuf};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use encoding_rs::UTF_8;
 use hyper::header::HeaderValue;
 use lock_core::Result;
@@ -43,6 +44,13 @@ impl BearerToken {
         }
         last.clone()
     }
+}
+
+pub(super) fn basic_auth(username: &str, password: &str) -> HeaderValue {
+    let encoded: String = BASE64_STANDARD.encode(format!("{username}:{password}"));
+    let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is printable");
+    header.set_sensitive(true);
+    header
 }
 
 pub(crate) fn bearer(token: &[u8]) -> Option<HeaderValue> {

@@ -2,7 +2,6 @@
 
 use std::{fs, path::Path};
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::{HeaderMap, header::HeaderValue};
 use lock_core::{CredentialProvider, Result};
 
@@ -11,13 +10,14 @@ use crate::config::{
     bearer_token::BearerToken,
     endpoint::Endpoint,
     files::{Pem, misconfigured},
+    proxy::Proxy,
     tls::TlsSettings,
 };
 
 /// Everything that a client needs. It contains secrets, so it doesn't implement `Debug`.
 pub(crate) struct Config {
     pub(crate) endpoint: Endpoint,
-    pub(crate) proxy: Option<Endpoint>,
+    pub(crate) proxy: Option<Proxy>,
     pub(crate) namespace: String,
     pub(crate) tls: TlsSettings,
     pub(crate) credentials: Credentials,
@@ -33,15 +33,6 @@ pub(crate) enum Credentials {
     Provider(CredentialProvider),
     /// Unlike an application's provider, this one can also return a client certificate.
     Plugin(CredentialProvider),
-}
-
-impl Credentials {
-    pub(crate) fn basic(username: &str, password: &str) -> Self {
-        let encoded: String = BASE64_STANDARD.encode(format!("{username}:{password}"));
-        let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is printable");
-        header.set_sensitive(true);
-        Self::Basic(header)
-    }
 }
 
 impl Config {

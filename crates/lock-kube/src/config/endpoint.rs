@@ -12,7 +12,8 @@ pub(crate) struct Endpoint {
     pub(crate) authority: String,
     /// The host, without the brackets around an IPv6 address.
     pub(crate) host: String,
-    pub(crate) port: u16,
+    /// The host and an explicit port, in the form that hyper-util expects.
+    pub(crate) address: Uri,
     /// The prefix of all request paths, without a trailing slash. Gateways such as Rancher use one.
     pub(crate) path: String,
 }
@@ -44,14 +45,13 @@ impl Endpoint {
         if host.contains(':') && !host.starts_with('[') {
             return Err("an IPv6 address must be in brackets, as in [::1]:6443");
         }
-        if url.contains(['?', '#']) || url.parse::<Uri>().is_err() {
-            return Err("the host or path contains an invalid character");
-        }
+        let is_valid = !url.contains(['?', '#']) && url.parse::<Uri>().is_ok();
+        let address = format!("http://{host}:{port}").parse().ok().filter(|_| is_valid);
         Ok(Self {
             is_tls,
             authority: authority.to_owned(),
             host: host.trim_matches(['[', ']']).to_owned(),
-            port,
+            address: address.ok_or("the host or path contains an invalid character")?,
             path: path.trim_end_matches('/').to_owned(),
         })
     }

@@ -10,13 +10,14 @@ use serde_json::Value;
 
 use crate::config::{
     Target,
-    bearer_token::BearerToken,
+    bearer_token::{BearerToken, basic_auth},
     cluster::{Config, Credentials},
     endpoint::Endpoint,
     files::{Pem, misconfigured},
     is_secret,
     kubectl::{self, items, no_cluster, text},
     plugin::Plugin,
+    proxy::Proxy,
     tls::TlsSettings,
 };
 
@@ -60,10 +61,9 @@ fn parse(view: &Value, target: &Target) -> Result<Config> {
             "the kubeconfig has both `{one}` and `{other}`; remove one of them"
         )));
     }
-    let proxy = cluster.text("proxy-url").map(|url| {
-        let proxy: Option<Endpoint> = Endpoint::parse(url).ok().filter(|proxy| !proxy.is_tls);
-        proxy.ok_or_else(|| unsupported("a `proxy-url` other than http://HOST:PORT"))
-    });
+    let proxy = cluster
+        .text("proxy-url")
+        .map(|url| Proxy::parse(url).ok_or_else(|| unsupported("a `proxy-url` other than http://HOST:PORT")));
     let mut tls = TlsSettings {
         ca: cluster.pem("certificate-authority")?,
         server_name: cluster.text("tls-server-name").map(str::to_owned),
@@ -100,7 +100,7 @@ fn credentials(user: Section<'_>, cluster: Section<'_>, tls: &TlsSettings) -> Re
     } else if let Some(token) = user.text("token") {
         Credentials::Token(BearerToken::fixed(token)?)
     } else if let Some(username) = user.text("username") {
-        Credentials::basic(username, user.text("password").unwrap_or_default())
+        Credentials::Basic(basic_auth(username, user.text("password").unwrap_or_default()))
     } else if let Some(exec) = user.settings().get("exec").filter(|_| tls.cert.is_none()) {
         let command: PathBuf = match text(exec, "command") {
             Some(file) if file.contains(path::is_separator) => user.path("command", file)?,

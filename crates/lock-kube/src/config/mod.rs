@@ -7,6 +7,7 @@ pub(crate) mod files;
 mod kubeconfig;
 mod kubectl;
 pub(crate) mod plugin;
+pub(crate) mod proxy;
 pub(crate) mod resolve;
 pub(crate) mod tls;
 mod verifier;
@@ -58,14 +59,20 @@ const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-
 /// warning. Set `KUBECONFIG` or `?context=` to use the file.
 ///
 /// Tokens, client certificates, `username`, `exec`, impersonation (`as`), `tls-server-name`, `insecure-skip-tls-verify`
-/// and `proxy-url: http://HOST:PORT` work as in `kubectl`. These settings differ:
+/// and [`proxy-url`](#proxies) work as in `kubectl`. These settings differ:
 ///
 /// - `auth-provider` is rejected. Use the `exec` plugin that replaces it.
-/// - A `proxy-url` with SOCKS, TLS or a password is rejected. Connect to a `kubectl proxy` instead, but note that every
-///   local user can then use your credentials.
-/// - `HTTPS_PROXY` is not used, and causes a warning if `connect` cannot reach the server. Set `proxy-url` instead.
 /// - A context without a namespace means `default`, even in a pod.
 /// - The preferences in a `kuberc` file, including its allowlist of plugins, don't apply.
+///
+/// # Proxies
+///
+/// The locker connects through the kubeconfig's `proxy-url`, or else through `HTTPS_PROXY`. As in `kubectl`, that
+/// variable doesn't apply to `http://` servers, loopback addresses, or the hosts in `NO_PROXY`. Unlike in `kubectl`, it
+/// also doesn't apply when a pod uses its own cluster and service account.
+///
+/// The proxy's URL must have the form `http://[USER:PASSWORD@]HOST:PORT`. For SOCKS or TLS, connect to a
+/// `kubectl proxy` instead, but note that every local user can then use your credentials.
 ///
 /// # Credential plugins
 ///

@@ -4,7 +4,9 @@ use std::{env, path::Path};
 
 use lock_core::Result;
 
-use crate::config::{Target, check_namespace, cluster::Config, files::misconfigured, kubeconfig};
+use crate::config::{
+    Target, check_namespace, cluster::Config, files::misconfigured, kubeconfig, proxy::Proxy,
+};
 
 /// Where Kubernetes mounts the credentials of a pod.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -13,9 +15,11 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 pub(crate) fn resolve(target: &Target) -> Result<Config> {
     let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
     let provider = target.provider.as_ref();
-    let config = match (&target.server, variable("KUBERNETES_SERVICE_HOST")) {
+    let is_implicit = target.server.is_none() && target.context.is_none() && variable("KUBECONFIG").is_none();
+    let pod_host: Option<String> = variable("KUBERNETES_SERVICE_HOST").filter(|_| is_implicit);
+    let mut config = match (&target.server, &pod_host) {
         (Some(server), _) => Config::from_server(server, String::new(), provider)?,
-        (None, Some(host)) if variable("KUBECONFIG").is_none() && target.context.is_none() => {
+        (None, Some(host)) => {
             if variable("HOME").is_some_and(|home| Path::new(&home).join(".kube/config").exists()) {
                 tracing::warn!(
                     "~/.kube/config is ignored in a pod, so the locks may be in a different cluster or namespace \
@@ -23,10 +27,14 @@ pub(crate) fn resolve(target: &Target) -> Result<Config> {
                 );
             }
             let port: String = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
-            Config::from_pod(&host, &port, Path::new(SERVICE_ACCOUNT), provider)?
+            Config::from_pod(host, &port, Path::new(SERVICE_ACCOUNT), provider)?
         }
         (None, _) => kubeconfig::load(target)?,
     };
+    // A pod's proxy is meant for the internet, and usually cannot reach the cluster's internal address.
+    if config.proxy.is_none() && pod_host.is_none() {
+        config.proxy = Proxy::from_environment(&config.endpoint, variable)?;
+    }
     if provider.is_some() && !config.endpoint.is_tls {
         return Err(misconfigured("a bearer token is never sent without encryption; use an https:// server"));
     }

@@ -37,9 +37,6 @@ pub(crate) async fn check(client: &Client, is_inspect_only: bool) -> Result<()> 
                 client.call_with_timeout(Method::POST, &path, Some(&lease::blank("lock-kube-dry-run"))).await,
             )
         };
-        if response.as_ref().is_err_and(Error::is_transient) {
-            client.pool.warn_of_ignored_proxy();
-        }
         let response = response.map_err(Error::without_effect)?;
         if response.status == StatusCode::CONFLICT
             || response.status.is_success() && response.body["metadata"].is_object()
