@@ -91,10 +91,6 @@ async fn standbys_listen_again_when_they_reach_the_front() -> Result<()> {
     let queue = queue_lockers(&postgres, FRONT + 2).await?;
     wait_for_listeners(&postgres, FRONT).await;
 
-    // A request that doesn't say that it can sleep must get an ordinary delay.
-    let request = format!("lock_wait('{{lock:{KEY}}}', '{{{:032}}}', 60000, '00000000000000aaw0000000')", 7);
-    assert_eq!(postgres.sql(&format!("SELECT free_in > 0 FROM {request}"))?, "t");
-
     for (_, waiter) in &queue[..FRONT] {
         waiter.abort();
     }
@@ -112,7 +108,7 @@ fn a_standby_sleeps_too_briefly_to_need_a_longer_reservation() -> Result<()> {
         "INSERT INTO lock_lease (name, token, owner, until, ttl, waiters) \
          SELECT 'key', 1, 'leader', now() + interval '1 hour', 3600000, array_agg(md5(id::text) || '{address}0000000') \
          FROM generate_series(1, 20) AS id; \
-         SELECT -free_in FROM lock_wait('{{key}}', ARRAY[md5('20')], 60000, '{address}') /* can sleep */; \
+         SELECT -free_in FROM lock_wait('{{key}}', ARRAY[md5('20')], 60000, '{address}'); \
          SELECT substr(waiters[20], 33, 24) FROM lock_lease WHERE name = 'key'"
     ))?;
     assert_eq!(output, format!("250\n{address}"));
@@ -131,7 +127,7 @@ fn an_unused_reservation_does_not_count_as_a_long_hold() -> Result<()> {
         "INSERT INTO lock_lease (name, token, until, told, waiters) \
          SELECT 'key', 1, now() - interval '1 s', (array_agg(entry))[1], array_agg(entry) \
          FROM generate_series(1, 30) AS id, concat(md5(id::text), '{slow}', {an_hour_ago}) AS entry; \
-         SELECT -free_in FROM lock_wait('{{key}}', ARRAY[md5('20')], 60000, '{slow}') /* can sleep */"
+         SELECT -free_in FROM lock_wait('{{key}}', ARRAY[md5('20')], 60000, '{slow}')"
     ))?;
     let sleep_ms: i64 = output.lines().last().context("no output")?.parse()?;
     assert!((1..500).contains(&sleep_ms), "{sleep_ms} ms");
