@@ -1,7 +1,7 @@
 //! Decides whether a profile applies.
 //!
-//! Older clients and builds without `aws-config` don't read profiles. Wherever they may find credentials, every client
-//! has to use the same store as they do. They reject a URL with `?profile=`, so that profile always applies.
+//! Builds without `aws-config` don't read profiles. Wherever they may find credentials, every client has to use the
+//! same store as they do. They reject a URL with `?profile=`, so that profile always applies.
 //!
 //! The decision involves no request, so a server that is down can't change the store.
 

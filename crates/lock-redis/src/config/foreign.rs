@@ -30,8 +30,7 @@ fn contradiction(name: &str, value: &str, client: &Client) -> Option<&'static st
     let (agrees, problem) = match (Parameter::named(name), &*normalize(name)) {
         (Some(Parameter::Database), _) => (
             value.parse() == Ok(settings.db()),
-            "a parameter can't select the database; write redis://host/2 or unix:///path?db=2, or remove the \
-             parameter to share locks with older clients, which ignore it",
+            "a parameter can't select the database; write redis://host/2 or unix:///path?db=2",
         ),
         (Some(Parameter::Username | Parameter::Password), _) => (
             [settings.username().or(Some("default")), settings.password()].contains(&Some(value)),

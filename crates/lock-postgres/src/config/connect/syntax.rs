@@ -15,7 +15,7 @@ use super::{
 
 const FORMATS: &str = "expected postgres://USER:PASSWORD@HOST:PORT/DATABASE, or key=value pairs such as `host=HOST dbname=DATABASE`";
 
-/// How to read `postgres://user:a@b/c@d`, which is valid in two ways. Existing programs rely on both.
+/// How to read `postgres://user:a@b/c@d`, which is valid in two ways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AmbiguousAt {
     /// The host is `b` and the database is `c@d`, as in libpq.
