@@ -67,7 +67,7 @@ fn find_problem(command: &str) -> Option<String> {
             let is_ours = name.starts_with("lock-");
             is_ours.then(|| format!("{name} is not on crates.io; use --git, or --path {CLONE}{name}"))
         }
-        ["cargo", "deny" | "publish" | "tree" | "update", ..] => None,
+        ["cargo", "deny" | "hack" | "publish" | "tree" | "update", ..] => None,
         ["cargo", "install", name] if name.starts_with("cargo-") => None,
         ["cargo", "install", "protox", ..] => None,
         _ => {

@@ -1,7 +1,6 @@
 //! The packages and directories of this workspace, and helpers for running cargo.
 
 use std::{
-    collections::BTreeMap,
     env,
     ffi::OsString,
     fs,
@@ -21,8 +20,6 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) manifest_path: PathBuf,
     pub(crate) targets: Vec<Target>,
-    /// What each feature turns on.
-    pub(crate) features: BTreeMap<String, Vec<String>>,
     pub(crate) dependencies: Vec<Dependency>,
     /// The registries that it can be published to. `None` allows all of them.
     publish: Option<Vec<String>>,
@@ -182,7 +179,7 @@ pub(crate) fn is_installed(program: &str) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
+    use std::collections::BTreeSet;
 
     use super::{Package, Target, packages};
 
@@ -207,7 +204,6 @@ pub(crate) mod tests {
             name: name.to_owned(),
             manifest_path: format!("/crates/{name}/Cargo.toml").into(),
             targets: tests.iter().map(target).collect(),
-            features: BTreeMap::new(),
             dependencies: Vec::new(),
             publish: (!is_publishable).then(Vec::new),
         }
