@@ -14,8 +14,8 @@
 --         while the key is reserved for a waiter. With shard slots, "@<epoch>" follows the token, and the label of a
 --         copy follows the epoch; see put_copies.lua
 -- KEYS[2] the fence counter, which all keys of a bucket share. Marks follow the number: ";q@<expiry in ms>" while the
---         keys may have waiters, and ";u@<expiry in ms>" while delayed requests must be rejected; see undo.lua. A stored
---         mark can also have the owner ID of an undone claim instead of "u"
+--         keys may have waiters, and ";u@<expiry in ms>" while delayed requests must be rejected; see undo.lua. A
+--         stored mark can also have the owner ID of an undone claim instead of "u"
 -- KEYS[3] the queue; see queue.lua
 -- KEYS[4] with shard slots, the marker of the lock's slot
 -- ARGV[1] owner ID   ARGV[2] TTL in ms
