@@ -42,14 +42,12 @@ pub enum LockBug {
     /// A lock is returned however little of its lease is left.
     MinValidityIgnored,
     /// Every renewal extends the deadline, even if it gets no response.
-    #[serde(rename = "DeadlineWithoutAnswer")]
     DeadlineWithoutResponse,
     /// The deadline is measured with the wall clock.
     WallClock,
     /// A renewal whose response arrives after the deadline makes a lost lock held again.
     LossRevived,
     /// `lost()` never resolves.
-    #[serde(rename = "LossNotTold")]
     LossNotSignaled,
     /// A lock only counts as lost once the renewal task has detected the loss, even if its deadline has passed.
     LossByTask,
@@ -60,15 +58,12 @@ pub enum LockBug {
     /// A batch contains several attempts for one key, and the server checks all of them before it grants any.
     TwoClaimsInABatch,
     /// A rejected renewal is treated as successful, as can happen when a session outlives its lock.
-    #[serde(rename = "RefusalIgnored")]
     RejectionIgnored,
     /// Sequence numbers in the queue are compared as strings.
     OrderAsText,
     /// A waiter that has no predecessor left doesn't check that its own queue entry still exists.
-    #[serde(rename = "OwnPlaceNotChecked")]
     OwnEntryNotChecked,
     /// A waiter checks the key first, and only then subscribes to notifications.
-    #[serde(rename = "LookBeforeListen")]
     CheckBeforeSubscribe,
     /// `try_lock` waits if the key is held.
     TryThatWaits,
