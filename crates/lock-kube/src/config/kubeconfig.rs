@@ -63,7 +63,7 @@ fn parse(view: &Value, target: &Target) -> Result<Config> {
     }
     let proxy = cluster
         .text("proxy-url")
-        .map(|url| Proxy::parse(url).ok_or_else(|| unsupported("a `proxy-url` other than http://HOST:PORT")));
+        .map(|url| Proxy::parse(url).ok_or_else(|| unsupported("a `proxy-url` other than http://[USER:PASSWORD@]HOST:PORT")));
     let mut tls = TlsSettings {
         ca: cluster.pem("certificate-authority")?,
         server_name: cluster.text("tls-server-name").map(str::to_owned),

@@ -58,10 +58,11 @@ const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-
 /// In a pod with a `~/.kube/config`, `kubectl` prefers that file, but `kube:` uses the pod's cluster and logs a
 /// warning. Set `KUBECONFIG` or `?context=` to use the file.
 ///
-/// Tokens, client certificates, `username`, `exec`, impersonation (`as`), `tls-server-name`, `insecure-skip-tls-verify`
-/// and [`proxy-url`](#proxies) work as in `kubectl`. These settings differ:
+/// Tokens, client certificates, `username`, `exec`, impersonation (`as`), `tls-server-name` and
+/// `insecure-skip-tls-verify` work as in `kubectl`. These settings differ:
 ///
 /// - `auth-provider` is rejected. Use the `exec` plugin that replaces it.
+/// - `proxy-url` must be an [`http://` proxy](#proxies).
 /// - A context without a namespace means `default`, even in a pod.
 /// - The preferences in a `kuberc` file, including its allowlist of plugins, don't apply.
 ///
@@ -69,10 +70,10 @@ const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-
 ///
 /// The locker connects through the kubeconfig's `proxy-url`, or else through `HTTPS_PROXY`. As in `kubectl`, that
 /// variable doesn't apply to `http://` servers, loopback addresses, or the hosts in `NO_PROXY`. Unlike in `kubectl`, it
-/// also doesn't apply when a pod uses its own cluster and service account.
+/// is also ignored for `kube:` and `kube:NAMESPACE` in a pod, unless `KUBECONFIG` is set.
 ///
-/// The proxy's URL must have the form `http://[USER:PASSWORD@]HOST:PORT`. For SOCKS or TLS, connect to a
-/// `kubectl proxy` instead, but note that every local user can then use your credentials.
+/// The proxy's URL must have the form `http://[USER:PASSWORD@]HOST:PORT`. To use a SOCKS or `https://` proxy, run
+/// `kubectl proxy` and connect to that instead. Every local user can then use your credentials.
 ///
 /// # Credential plugins
 ///
