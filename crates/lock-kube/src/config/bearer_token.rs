@@ -46,8 +46,8 @@ impl BearerToken {
     }
 }
 
-pub(super) fn basic_auth(username: &str, password: &str) -> HeaderValue {
-    let encoded: String = BASE64_STANDARD.encode(format!("{username}:{password}"));
+pub(super) fn basic_auth(username: impl AsRef<[u8]>, password: impl AsRef<[u8]>) -> HeaderValue {
+    let encoded: String = BASE64_STANDARD.encode([username.as_ref(), b":", password.as_ref()].concat());
     let mut header = HeaderValue::try_from(format!("Basic {encoded}")).expect("base64 is printable");
     header.set_sensitive(true);
     header

@@ -61,9 +61,10 @@ fn parse(view: &Value, target: &Target) -> Result<Config> {
             "the kubeconfig has both `{one}` and `{other}`; remove one of them"
         )));
     }
-    let proxy = cluster
-        .text("proxy-url")
-        .map(|url| Proxy::parse(url).ok_or_else(|| unsupported("a `proxy-url` other than http://[USER:PASSWORD@]HOST:PORT")));
+    let proxy = cluster.text("proxy-url").map(|url| {
+        Proxy::parse(url)
+            .ok_or_else(|| unsupported("a `proxy-url` other than http://[USER:PASSWORD@]HOST:PORT"))
+    });
     let mut tls = TlsSettings {
         ca: cluster.pem("certificate-authority")?,
         server_name: cluster.text("tls-server-name").map(str::to_owned),

@@ -24,9 +24,8 @@ impl Proxy {
         let (login, host) = rest.rsplit_once('@').unwrap_or(("", rest));
         let endpoint = Endpoint::parse(&format!("{scheme}://{host}")).ok().filter(|proxy| !proxy.is_tls)?;
         let (username, password) = login.split_once(':').unwrap_or((login, ""));
-        let [username, password] =
-            [username, password].map(|text| percent_decode_str(text).decode_utf8_lossy());
-        Some(Self { endpoint, authorization: (!login.is_empty()).then(|| basic_auth(&username, &password)) })
+        let [username, password] = [username, password].map(|text| Vec::from_iter(percent_decode_str(text)));
+        Some(Self { endpoint, authorization: (!login.is_empty()).then(|| basic_auth(username, password)) })
     }
 
     /// Returns the proxy in `HTTPS_PROXY`, if it applies to `server`.

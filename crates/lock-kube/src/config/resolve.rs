@@ -13,7 +13,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// Reads the files of `target`. This blocks, and may run `kubectl`.
 pub(crate) fn resolve(target: &Target) -> Result<Config> {
-    let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+    let variable = |name: &str| env::var(name).ok().filter(|value| !value.trim().is_empty());
     let provider = target.provider.as_ref();
     let is_implicit = target.server.is_none() && target.context.is_none() && variable("KUBECONFIG").is_none();
     let pod_host: Option<String> = variable("KUBERNETES_SERVICE_HOST").filter(|_| is_implicit);
