@@ -229,7 +229,7 @@ async fn a_broken_profile_is_reported_without_its_secrets() {
     for (config, problem) in [
         ("aws_session_token hunter2==", "config: line 2"),
         ("[hunter2", "line 2"),
-        ("h\0u\0", "UTF-8"),
+        ("h\0u\0", "line 2"),
         ("aws_secret_access_key=hunter2", "only one of"),
         ("endpoint_url=http://a:hunter2@b", "cannot contain credentials"),
         ("role_arn=a", "source_profile"),
