@@ -3,7 +3,10 @@
 mod memory;
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -52,6 +55,35 @@ impl Register for NoHistory {
     }
 }
 
+/// A register on which a rival acquires and releases the key just before each of the next writes.
+struct Contended {
+    rival: MemoryLocker,
+    races_to_lose: AtomicUsize,
+}
+
+impl Register for Contended {
+    type Version = String;
+
+    fn capabilities(&self) -> Capabilities {
+        MemoryLocker::CAPABILITIES
+    }
+
+    async fn read(&self, key: &Key) -> Result<Option<Versioned<String>>> {
+        self.rival.backend().store().register().read(key).await
+    }
+
+    async fn write(&self, state: &State, only_if: Option<&String>) -> Result<Option<String>> {
+        if self.races_to_lose.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok() {
+            self.rival.lock(state.key.as_str()).await?.release().await?;
+        }
+        self.rival.backend().store().register().write(state, only_if).await
+    }
+
+    async fn list(&self, after: Option<&str>) -> Result<Page<String>> {
+        self.rival.backend().store().register().list(after).await
+    }
+}
+
 macro_rules! in_memory {
     ($($name:ident),+ $(,)?) => {$(
         #[tokio::test]
@@ -96,6 +128,17 @@ async fn every_call_without_a_timeout_takes_over() -> Result<()> {
     assert!(locks.try_lock_all(["a", "b"]).await?.is_some());
     assert!(matches!(locks.try_once("job", &Run::named("1")).await?, Some(Once::Mine(_))));
     assert!(locks.permits("gpu", 1).try_acquire().await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn losing_every_race_means_that_the_key_is_busy() -> Result<()> {
+    for (races, is_acquired) in [(9, true), (10, false)] {
+        let rival = MemoryLocker::connect(&Server::default(), &Options::default())?;
+        let register = Contended { rival, races_to_lose: AtomicUsize::new(races) };
+        let locks = Registered::locker(register, &Options::default())?;
+        assert_eq!(locks.try_lock("hot").await?.is_some(), is_acquired, "{races} races");
+    }
     Ok(())
 }
 

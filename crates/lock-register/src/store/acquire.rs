@@ -36,7 +36,8 @@ impl<R: Register> Registered<R> {
         let key: &Key = claim.key();
         let owner: OwnerId = claim.owner();
         let mut record: Arc<Observation<R>> = self.records.read(key).await?;
-        for _ in 0..MAX_ATTEMPTS {
+        let freed_by: Option<String> = record.state.freed_by.clone();
+        for writes in 0..=MAX_ATTEMPTS {
             // Every write so far was conditional on a version that is gone, so none of them can be applied any more.
             if self.in_flight.get(&owner).is_some_and(|base| base.version != record.version) {
                 self.in_flight.remove(&owner);
@@ -48,6 +49,9 @@ impl<R: Register> Registered<R> {
             let free_in: Duration = record.free_in();
             if record.state.holder.is_some() && !free_in.is_zero() {
                 return Ok(AcquireReply::Busy { free_in, effect: self.effect(claim) });
+            }
+            if writes == MAX_ATTEMPTS {
+                break;
             }
             let earlier_effect: Effect = self.effect(claim);
             // The cleanup gives up one TTL after it starts.
@@ -63,6 +67,10 @@ impl<R: Register> Registered<R> {
                     return Err(error);
                 }
             };
+        }
+        // Another client has held the key during this call, so the writes failed because of ordinary contention.
+        if record.state.freed_by != freed_by {
+            return Ok(AcquireReply::Busy { free_in: Duration::ZERO, effect: self.effect(claim) });
         }
         Err(too_many_conflicts())
     }
