@@ -19,8 +19,8 @@ use lock_register::{Page, Register, Registered, State, Versioned, name_of};
 
 use crate::memory::{MemoryLocker, MemoryRegister, Server};
 
-fn empty_register() -> Arc<MemoryRegister> {
-    let locks = MemoryLocker::connect(&Server::default(), &Options::default()).expect("valid options");
+fn register_on(server: &Server) -> Arc<MemoryRegister> {
+    let locks = MemoryLocker::connect(server, &Options::default()).expect("valid options");
     Arc::clone(locks.backend().store().register())
 }
 
@@ -29,10 +29,10 @@ fn overwrite(server: &Server, state: &State) {
     server.lock().insert(("lock".to_owned(), name_of("lock", &state.key)), state.to_text());
 }
 
-/// A register on which writing a run history fails.
-struct NoHistory(Arc<MemoryRegister>);
+/// A register that calls a function before each write.
+struct BeforeWrite<F>(Arc<MemoryRegister>, F);
 
-impl Register for NoHistory {
+impl<F: Fn(&State) -> Result<()> + Send + Sync + 'static> Register for BeforeWrite<F> {
     type Version = String;
 
     fn capabilities(&self) -> Capabilities {
@@ -44,9 +44,7 @@ impl Register for NoHistory {
     }
 
     async fn write(&self, state: &State, only_if: Option<&String>) -> Result<Option<String>> {
-        if !state.runs.is_empty() {
-            return Err(Error::new(ErrorKind::UnsafeConfig, "invalid response"));
-        }
+        self.1(state)?;
         self.0.write(state, only_if).await
     }
 
@@ -55,40 +53,11 @@ impl Register for NoHistory {
     }
 }
 
-/// A register on which a rival acquires and releases the key just before each of the next writes.
-struct Contended {
-    rival: MemoryLocker,
-    races_to_lose: AtomicUsize,
-}
-
-impl Register for Contended {
-    type Version = String;
-
-    fn capabilities(&self) -> Capabilities {
-        MemoryLocker::CAPABILITIES
-    }
-
-    async fn read(&self, key: &Key) -> Result<Option<Versioned<String>>> {
-        self.rival.backend().store().register().read(key).await
-    }
-
-    async fn write(&self, state: &State, only_if: Option<&String>) -> Result<Option<String>> {
-        if self.races_to_lose.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok() {
-            self.rival.lock(state.key.as_str()).await?.release().await?;
-        }
-        self.rival.backend().store().register().write(state, only_if).await
-    }
-
-    async fn list(&self, after: Option<&str>) -> Result<Page<String>> {
-        self.rival.backend().store().register().list(after).await
-    }
-}
-
 macro_rules! in_memory {
     ($($name:ident),+ $(,)?) => {$(
         #[tokio::test]
         async fn $name() {
-            register::$name(&empty_register()).await;
+            register::$name(&register_on(&Server::default())).await;
         }
     )+};
 }
@@ -134,8 +103,17 @@ async fn every_call_without_a_timeout_takes_over() -> Result<()> {
 #[tokio::test]
 async fn losing_every_race_means_that_the_key_is_busy() -> Result<()> {
     for (races, is_acquired) in [(9, true), (10, false)] {
-        let rival = MemoryLocker::connect(&Server::default(), &Options::default())?;
-        let register = Contended { rival, races_to_lose: AtomicUsize::new(races) };
+        let (server, writes) = (Server::default(), AtomicUsize::new(0));
+        let register = BeforeWrite(register_on(&server), move |state: &State| {
+            let race = writes.fetch_add(1, Relaxed);
+            if race < races {
+                // A rival has acquired and released the key.
+                let mut freed = State::free(state.key.clone());
+                freed.freed_by = Some(format!("rival{race}"));
+                overwrite(&server, &freed);
+            }
+            Ok(())
+        });
         let locks = Registered::locker(register, &Options::default())?;
         assert_eq!(locks.try_lock("hot").await?.is_some(), is_acquired, "{races} races");
     }
@@ -144,7 +122,12 @@ async fn losing_every_race_means_that_the_key_is_busy() -> Result<()> {
 
 #[tokio::test]
 async fn an_at_most_once_run_does_not_start_without_its_record() -> Result<()> {
-    let locks = Registered::locker(NoHistory(empty_register()), &Options::default())?;
+    let reject_history = |state: &State| match state.runs.is_empty() {
+        true => Ok(()),
+        false => Err(Error::new(ErrorKind::UnsafeConfig, "invalid response")),
+    };
+    let register = BeforeWrite(register_on(&Server::default()), reject_history);
+    let locks = Registered::locker(register, &Options::default())?;
     let result = locks.once("job", &Run::named("1").start_at_most_once()).await;
     assert_rejected(result, ErrorKind::UnsafeConfig, "may have been recorded");
     soon("the release", locks.lock("job")).await?.release().await
