@@ -1,6 +1,10 @@
 //! Helpers that the crates of this workspace share. They are not part of the API, and can change in any release.
 
 pub use crate::{
+    lease::{
+        server_row::{Observation, ServerRow},
+        sql_gate::{GatedServer, SqlGate},
+    },
     request::progress::Progress,
     util::{
         duration::parse_duration,
