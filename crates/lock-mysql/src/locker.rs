@@ -41,8 +41,7 @@ use crate::{config::Target, store::MysqlStore};
 /// # Loss of the lock table
 ///
 /// If `lock_lease` is dropped, a running locker waits one TTL for it to be restored, and then creates it as `connect`
-/// does. Without the permission for that, its calls fail with `Auth`. As after any loss of data, a holder with a longer
-/// TTL can overlap with the next one until its own renewal fails.
+/// does. Without the permission for that, its calls fail with `Auth`.
 #[derive(Clone, Debug)]
 pub struct MysqlLocker(Locker<Leased<MysqlStore>>);
 

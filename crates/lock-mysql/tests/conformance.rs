@@ -83,12 +83,20 @@ impl Fixture for MysqlFixture {
     }
 
     async fn maintain(&self) -> Result<()> {
-        self.server()?.sql("ALTER TABLE lock_lease FORCE; FLUSH TABLES").map(drop)
+        self.server()?.sql("ALTER TABLE lock_lease FORCE; FLUSH TABLES")?;
+        // A rebuild can look like a restore. The next client then starts a pause, which must not delay the other tests.
+        MysqlLocker::connect(&self.url, Options::default()).await?;
+        self.server()?
+            .sql("UPDATE lock_lease SET released = 1 WHERE name = '%server' AND released > 0")
+            .map(drop)
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
         if data == Data::Erased {
             self.server()?.sql("TRUNCATE lock_lease")?;
+            // This starts a pause of a minute.
+            MysqlLocker::connect(&self.url, Options::default()).await?;
+            self.server()?.end_recovery_pause()?;
         }
         self.server()?.restart()
     }

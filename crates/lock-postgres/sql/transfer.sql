@@ -19,4 +19,4 @@ UPDATE @schema.lock_lease AS lease SET owner = $4, ttl = $5, until = clock_times
   token = CASE WHEN @is_grant AND lease.owner <> $4
     THEN greatest(lease.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint) ELSE lease.token END
 FROM held WHERE lease.name = held.name
-RETURNING lease.token, held.table_id, @durably
+RETURNING lease.token, held.table_id, @durably, @server_start

@@ -63,16 +63,10 @@ pub(crate) fn is_lock_timeout(error: &Error) -> bool {
     source.and_then(ClientError::code) == Some(&SqlState::LOCK_NOT_AVAILABLE)
 }
 
-/// Returns whether the function of a prepared statement may have been replaced by one with other columns.
+/// Returns whether a prepared statement was deallocated, or its function may have been replaced by one with other
+/// columns.
 pub(crate) fn is_stale_statement(error: &ClientError) -> bool {
-    error.code() == Some(&SqlState::FEATURE_NOT_SUPPORTED)
-}
-
-/// Returns whether the session doesn't have a prepared statement, or has one with other parameters under its name.
-pub(crate) fn is_wrong_statement(error: &ClientError) -> bool {
-    const CODES: [SqlState; 3] =
-        [SqlState::INVALID_SQL_STATEMENT_NAME, SqlState::DATATYPE_MISMATCH, SqlState::PROTOCOL_VIOLATION];
-    error.code().is_some_and(|code| CODES.contains(code))
+    matches!(error.code(), Some(&SqlState::INVALID_SQL_STATEMENT_NAME | &SqlState::FEATURE_NOT_SUPPORTED))
 }
 
 /// Converts the error of a request to `server`, and records whether the request may have had an effect.

@@ -1,25 +1,28 @@
 //! One connection, and the response to a request.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use lock_core::{Credential, Error, ErrorKind, Result, backend::Effect};
 use mysql_async::{Conn, Row, prelude::*};
 
 use crate::{
+    client::origin::Origin,
     error::{Failure, convert},
-    protocol::session::on_primary,
+    protocol::{row, session::on_primary},
 };
 
 pub(super) struct Connection {
     pub(super) conn: Conn,
     /// What it has logged in with, if there is a provider.
     pub(super) credential: Option<Credential>,
+    /// The server that has accepted the login. It is known once the connection has been prepared.
+    pub(super) origin: Option<Arc<Origin>>,
 }
 
 impl Connection {
     /// Runs the statements in `sql`, each in its own transaction, and stops at the first error.
     pub(super) async fn query(&mut self, sql: &str) -> Result<Response, Failure> {
-        let mut response = Response::default();
+        let mut response = Response { origin: self.origin.clone(), ..Response::default() };
         let read = async {
             let mut results = self.conn.query_iter(on_primary(sql)).await?;
             loop {
@@ -49,6 +52,7 @@ pub(crate) struct Response {
     pub(crate) has_changed: bool,
     /// The first value that a statement has passed to `LAST_INSERT_ID`, unless that is 0.
     pub(super) insert_id: Option<u64>,
+    pub(super) origin: Option<Arc<Origin>>,
 }
 
 impl Response {
@@ -61,6 +65,23 @@ impl Response {
     /// Returns the only row, or the default if there is none.
     pub(crate) fn row<T: FromRow + Default>(self) -> Result<T> {
         Ok(self.rows()?.pop().unwrap_or_default())
+    }
+
+    /// Returns the rows of keys, and completes the source of the grants among them.
+    pub(crate) fn leases(self) -> Result<Vec<row::Row>> {
+        let origin = self.origin.clone();
+        let mut rows: Vec<row::Row> = self.rows()?;
+        for row in &mut rows {
+            row.source = origin.as_ref().and_then(|origin| origin.source(row.source));
+        }
+        Ok(rows)
+    }
+
+    /// Returns the result of `select_source`, completed in the same way.
+    pub(super) fn source(self) -> Result<Option<i64>> {
+        let origin = self.origin.clone();
+        let selected = self.row()?;
+        Ok(origin.and_then(|origin| origin.source(selected)))
     }
 
     /// Returns the rows of `SHOW VARIABLES` and `SHOW STATUS`.

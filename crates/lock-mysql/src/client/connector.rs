@@ -70,7 +70,7 @@ impl Connector {
         let handshake =
             AssertUnwindSafe(self.handshake(self.target.opts(credential.as_ref()))).catch_unwind();
         let conn = handshake.await.map_err(|_| Error::new(ErrorKind::Auth, UNSUPPORTED_LOGIN))??;
-        let mut connection = Connection { conn, credential };
+        let mut connection = Connection { conn, credential, origin: None };
         let abandoned = self.abandoned.lock().clone();
         let activity = session::prepare(&mut connection, self.target.server()).await?;
         if !self.is_inspect_only {

@@ -2,6 +2,8 @@
 
 mod connection;
 mod connector;
+mod gate;
+mod origin;
 pub(crate) mod pool;
 mod session;
 mod stalls;
@@ -11,6 +13,7 @@ mod table_state;
 use std::{slice, sync::Arc, time::Duration};
 
 use lock_core::{
+    __private::{GatedServer, SqlGate},
     Error, ErrorKind, Options, Result,
     backend::{Batches, Effect, LeaseTiming, SharedAttempt, restart_timeout, with_timeout},
 };
@@ -40,6 +43,8 @@ pub(crate) struct Client {
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
     table_state: Arc<Mutex<TableState>>,
     table_check: Arc<SharedAttempt<()>>,
+    gate: Arc<SqlGate>,
+    server_check: Arc<SharedAttempt<()>>,
     ttl: Duration,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
@@ -85,7 +90,19 @@ impl Client {
                 })
             });
         let table_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
-        Ok(Self { pool, batches, table_state: Arc::default(), table_check, ttl, identity })
+        let server_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
+        let server = pool.connector.target.server().to_owned();
+        let gate = Arc::new(SqlGate::new(server, options, timing, pool.runtime.clone()));
+        Ok(Self {
+            pool,
+            batches,
+            table_state: Arc::default(),
+            table_check,
+            gate,
+            server_check,
+            ttl,
+            identity,
+        })
     }
 
     /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
@@ -94,7 +111,8 @@ impl Client {
             provider.current().await?;
         }
         self.pool.grow().await?;
-        self.prepare_tables().await
+        self.prepare_tables().await?;
+        if self.pool.connector.is_inspect_only { Ok(()) } else { self.check_server().await }
     }
 
     /// Returns `false` if the locker has started offline, and has sent no request yet.
@@ -188,6 +206,9 @@ impl Client {
         };
         let is_missing = result.as_ref().is_err_and(|failure| failure.cause == Cause::MissingTable);
         self.table_state.lock().record_request(is_missing, self.ttl);
+        if is_missing {
+            self.gate.report_missing_table();
+        }
         let value = result.map_err(|Failure { error, cause }| Failure {
             error: after(earlier, error).with_server(self.target().server()),
             cause,
@@ -202,10 +223,12 @@ async fn send_all(pool: &Arc<Pool>, requests: &[Request], identity: &str) -> Res
     if let [request] = requests
         && let Some(sql) = shortcut::to_sql(request, identity)
     {
-        let Response { has_changed, insert_id, .. } = pool.send(sql, Priority::Normal).await?;
-        match (has_changed, request.action, insert_id) {
-            (true, Action::Release, _) => return Ok(vec![Row::held(request.id, request.owner, 0)]),
-            (true, _, Some(token @ 1..)) => return Ok(vec![Row::held(request.id, request.owner, token)]),
+        let response = pool.send(sql, Priority::Normal).await?;
+        match (response.has_changed, request.action, response.insert_id) {
+            (true, Action::Release, _) => return Ok(vec![Row::held(request.id, request.owner, 0, None)]),
+            (true, _, Some(token @ 1..)) => {
+                return Ok(vec![Row::held(request.id, request.owner, token, response.source()?)]);
+            }
             // The server counts unchanged rows too, or a proxy has dropped the token. The ordinary acquire finds out.
             (true, ..) => effect = Effect::Possible,
             (false, ..) => {}
@@ -213,5 +236,7 @@ async fn send_all(pool: &Arc<Pool>, requests: &[Request], identity: &str) -> Res
         restart_timeout();
     }
     let response = pool.send(to_sql(requests, identity), Priority::Normal).await;
-    Ok(response.map_err(|Failure { error, cause }| Failure { error: after(effect, error), cause })?.rows()?)
+    Ok(response
+        .map_err(|Failure { error, cause }| Failure { error: after(effect, error), cause })?
+        .leases()?)
 }

@@ -3,10 +3,7 @@
 
 use std::{
     pin::pin,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -28,6 +25,7 @@ use crate::{
     client::{
         connection::{Connection, Response},
         connector::Connector,
+        origin::Origin,
     },
     error::{Cause, Failure},
 };
@@ -56,16 +54,17 @@ type Caller = oneshot::Sender<Result<Response, Failure>>;
 pub(crate) struct Pool {
     pub(super) runtime: Handle,
     pub(super) connector: Connector,
-    timeout: Duration,
+    pub(super) timeout: Duration,
     login: SharedAttempt<()>,
-    has_logged_in: AtomicBool,
+    /// The server of the last login. Connections to any other one are closed.
+    origin: Mutex<Option<Arc<Origin>>>,
     slots: Arc<Semaphore>,
     normal_requests: Semaphore,
     /// The most recently used connection comes last.
     idle: Mutex<Vec<Pooled>>,
     /// Has at least one permit for each idle connection, and serves requests in order of arrival.
     available: Semaphore,
-    progress: Progress,
+    pub(super) progress: Progress,
     _idle_timer: JoinSet<()>,
 }
 
@@ -80,7 +79,7 @@ impl Pool {
                 runtime,
                 connector,
                 timeout,
-                has_logged_in: AtomicBool::new(false),
+                origin: Mutex::default(),
                 slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
                 normal_requests: Semaphore::new(MAX_CONNECTIONS - 1),
                 idle: Mutex::default(),
@@ -172,6 +171,9 @@ impl Pool {
     }
 
     fn put(&self, connection: Connection, slot: OwnedSemaphorePermit) {
+        if connection.origin != *self.origin.lock() {
+            return;
+        }
         self.idle.lock().push(Pooled { connection, slot, last_used: Instant::now() });
         self.available.add_permits(1);
     }
@@ -193,8 +195,7 @@ impl Pool {
                     && self.slots.available_permits() == MAX_CONNECTIONS
                 {
                     // If the URL has worked before, a certificate or the database is probably being replaced.
-                    let may_recover =
-                        error.kind() == ErrorKind::InvalidInput && self.has_logged_in.load(Relaxed);
+                    let may_recover = error.kind() == ErrorKind::InvalidInput && self.origin.lock().is_some();
                     return if may_recover { error.transient() } else { error };
                 }
             }
@@ -216,14 +217,27 @@ impl Pool {
     /// Adds an idle connection once there is room. The login continues if this is cancelled.
     pub(super) async fn grow(self: &Arc<Self>) -> Result<()> {
         drop(self.slots.acquire().await);
+        self.log_in(|_| true).await
+    }
+
+    /// Logs in, and replaces all connections if that leads to another server.
+    pub(super) async fn find_primary(self: &Arc<Self>) -> Result<()> {
+        self.log_in(|pool| pool.slots.available_permits() == MAX_CONNECTIONS).await
+    }
+
+    /// Opens a connection, and adds it to the pool if `is_needed`.
+    async fn log_in(self: &Arc<Self>, is_needed: fn(&Self) -> bool) -> Result<()> {
         let pool = Arc::clone(self);
         let login = async move {
             let start = Instant::now();
             let connection =
                 pool.connector.open(|| pool.progress.report(start)).await.map_err(Error::without_effect)?;
-            pool.has_logged_in.store(true, Relaxed);
-            if let Ok(slot) = Arc::clone(&pool.slots).try_acquire_owned() {
-                pool.put(connection, slot);
+            pool.origin.lock().clone_from(&connection.origin);
+            pool.idle.lock().retain(|idle| idle.connection.origin == connection.origin);
+            let is_needed = is_needed(&pool);
+            match Arc::clone(&pool.slots).try_acquire_owned() {
+                Ok(slot) if is_needed => pool.put(connection, slot),
+                _ => drop(tokio::spawn(time::timeout(pool.timeout, connection.conn.disconnect()))),
             }
             Ok(())
         };

@@ -1,16 +1,18 @@
 //! Prepares a new connection for the lock protocol.
 
+use std::sync::Arc;
+
 use lock_core::{__private::is_first_warning, Result};
 
 use crate::{
-    client::{connection::Connection, stalls::Activity},
+    client::{connection::Connection, origin::Origin, stalls::Activity},
     error::Cause,
-    protocol::session::{CONFIGURE, COUNTERS, THREADS, consistent_reads},
+    protocol::session::{CONFIGURE, STATUS, THREADS, consistent_reads},
 };
 
-/// Configures `connection`, and returns what the other sessions on `server` are doing.
+/// Configures `connection`, records its origin, and returns what the other sessions on `server` are doing.
 pub(super) async fn prepare(connection: &mut Connection, server: &str) -> Result<Activity> {
-    let response = match connection.query(&format!("{CONFIGURE}; {THREADS}; {COUNTERS}")).await {
+    let response = match connection.query(&format!("{CONFIGURE}; {THREADS}; {STATUS}")).await {
         // A proxy, or a server that is only compatible with MySQL, may reject the optional statements.
         Err(failure) if failure.cause == Cause::Other => {
             let response = connection.query(CONFIGURE).await?;
@@ -23,7 +25,14 @@ pub(super) async fn prepare(connection: &mut Connection, server: &str) -> Result
         }
         result => result?,
     };
-    if let Some(sql) = consistent_reads(&response.variables()) {
+    let mut variables = response.variables();
+    connection.origin = loop {
+        match Origin::parse(&variables) {
+            Some(origin) => break Some(Arc::new(origin)),
+            None => variables.extend(connection.query(STATUS).await?.variables()),
+        }
+    };
+    if let Some(sql) = consistent_reads(&variables) {
         connection.query(sql).await?;
     }
     Ok(Activity(response))

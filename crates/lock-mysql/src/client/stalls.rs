@@ -12,10 +12,10 @@ use tokio::time::{self, Instant};
 
 use crate::{
     client::connection::{Connection, Response, text},
-    protocol::{session::COUNTERS, sql::TAG},
+    protocol::{session::STATUS, sql::TAG},
 };
 
-/// What the other sessions on a server were doing at one time, according to its process list and [`COUNTERS`].
+/// What the other sessions on a server were doing at one time, according to its process list and [`STATUS`].
 pub(super) struct Activity(pub(super) Response);
 
 impl Activity {
@@ -49,7 +49,7 @@ impl Activity {
         let start = Instant::now();
         while start.elapsed() < limit {
             time::sleep(start.elapsed().min(limit / 8)).await;
-            if Self(connection.query(COUNTERS).await?).completed_commits_if_waiting() != Some(completed) {
+            if Self(connection.query(STATUS).await?).completed_commits_if_waiting() != Some(completed) {
                 return Ok(false);
             }
         }

@@ -37,21 +37,14 @@ pub(super) async fn prepare(client: &Client) -> Result<()> {
 
 /// Checks the tables that the account can see, and returns their names.
 async fn check(client: &Client) -> Result<Vec<String>> {
-    let tables: Vec<(String, String, String, bool)> = query(client, describe_tables()).await?.rows()?;
-    for (name, engine, comment, _) in &tables {
+    let tables: Vec<(String, String, String)> = query(client, describe_tables()).await?.rows()?;
+    for (name, engine, comment) in &tables {
         if engine != "InnoDB" {
             let message =
                 format!("the table {name} is not crash-safe; run ALTER TABLE {name} ENGINE = InnoDB");
             return Err(Error::new(ErrorKind::UnsafeConfig, message));
         }
         comment.strip_prefix("format ").map_or(Ok(()), check_format)?;
-    }
-    if tables.iter().any(|(.., can_lose_commits)| *can_lose_commits) {
-        tracing::warn!(
-            server = client.target().server(),
-            "a crash of this server can give a held lock to another client; set innodb_flush_log_at_trx_commit and \
-             sync_binlog to 1"
-        );
     }
     Ok(tables.into_iter().map(|(name, ..)| name).collect())
 }

@@ -66,8 +66,9 @@ impl Tls {
 
     pub(crate) fn mode(&self) -> Mode {
         match self.mode {
+            // Unlike the `mysql` client, we never ignore a CA that the user has given.
+            None | Some(Mode::Preferred | Mode::Required) if self.ca.is_some() => Mode::VerifyCa,
             Some(mode) => mode,
-            None if self.ca.is_some() => Mode::VerifyCa,
             None if self.cert.is_some() || self.sends_password => Mode::Required,
             None => Mode::Preferred,
         }

@@ -12,7 +12,7 @@ use crate::protocol::{
 /// Extends the leases of `locks` to `ttl`, and reads their rows.
 pub(crate) fn extend(locks: &[(Id, OwnerId)], ttl: Duration) -> String {
     let (is_owned, ttl) = (is_owned(locks), ttl.as_micros());
-    let select_rows = Row::select(locks.iter().map(|(id, _)| *id));
+    let select_rows = Row::select(locks.iter().map(|(id, _)| *id), false);
     format!(
         "UPDATE {TAG} {BY_ID} \
          SET expires = GREATEST(expires + 1, {NOW} + {ttl}) \
@@ -37,7 +37,7 @@ pub(crate) fn hand_over(
     stamp: u64,
     ttl: Duration,
 ) -> String {
-    let (is_owned, ttl, select_row) = (is_owned(&[(id, holder)]), ttl.as_micros(), Row::select([id]));
+    let (is_owned, ttl, select_row) = (is_owned(&[(id, holder)]), ttl.as_micros(), Row::select([id], true));
     format!(
         "UPDATE {TAG} {BY_ID} \
          SET barrier = GREATEST(barrier, {barrier}), \
@@ -66,7 +66,7 @@ impl Transfer {
     /// Keeps the token and the stored identity.
     pub(crate) fn with_same_token(&self) -> String {
         let Self { id, old, new, token, ttl } = self;
-        let (ttl, select_row) = (ttl.as_micros(), Row::select([*id]));
+        let (ttl, select_row) = (ttl.as_micros(), Row::select([*id], false));
         format!(
             "UPDATE {TAG} {BY_ID} \
              SET expires = IF(owner = '{new}', expires + 1, {NOW} + {ttl}), \
@@ -79,7 +79,7 @@ impl Transfer {
     /// Grants a new token, and stores the identity `client`. `stamp` works as in an acquire.
     pub(crate) fn with_new_token(&self, stamp: u64, client: &str) -> String {
         let Self { id, old, new, token, ttl } = self;
-        let (ttl, client, select_row) = (ttl.as_micros(), Hex(client), Row::select([*id]));
+        let (ttl, client, select_row) = (ttl.as_micros(), Hex(client), Row::select([*id], true));
         format!(
             "UPDATE {TAG} {BY_ID} \
              SET token = IF(owner = '{new}', token, GREATEST(token + 1, {NOW})), \

@@ -7,6 +7,7 @@ pub(crate) mod admin;
 pub(crate) mod held;
 pub(crate) mod request;
 pub(crate) mod row;
+pub(crate) mod server;
 pub(crate) mod session;
 pub(crate) mod shortcut;
 pub(crate) mod sql;

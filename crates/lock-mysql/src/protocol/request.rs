@@ -64,7 +64,7 @@ pub(crate) fn to_sql(requests: &[Request], client: &str) -> String {
     let statements = [
         (!undos.is_empty()).then(|| undo(&undos.join(","))),
         (!acquires.is_empty()).then(|| acquire(&acquires.join(","))),
-        Some(Row::select(requests.iter().map(|request| request.id))),
+        Some(Row::select(requests.iter().map(|request| request.id), !acquires.is_empty())),
         (!releases.is_empty()).then(|| release(&releases)),
     ];
     statements.into_iter().flatten().collect::<Vec<_>>().join(";")

@@ -5,7 +5,10 @@ use std::time::Duration;
 use lock_core::{Key, backend::OwnerId};
 use mysql_async::{FromRowError, prelude::FromRow};
 
-use crate::protocol::sql::{CHECK_PRIMARY, Hex, NOW, TAG, list};
+use crate::protocol::{
+    server::select_source,
+    sql::{CHECK_PRIMARY, Hex, NOW, TAG, list},
+};
 
 /// How many digits of a waiter's owner ID the queue stores.
 pub(crate) const ENTRY_LEN: usize = 12;
@@ -43,23 +46,26 @@ pub(crate) struct Row {
     pub(crate) barrier: u64,
     queue: String,
     now: u64,
+    /// Identifies the server and its table, if the request may have granted the key.
+    pub(crate) source: Option<i64>,
 }
 
 impl Row {
     /// Returns the query for the rows with these IDs. It must follow each grant and renewal, because it fails if that
     /// write was killed before a replica had it, or if the server has become read-only in the meantime.
-    pub(crate) fn select(ids: impl IntoIterator<Item = Id>) -> String {
+    pub(crate) fn select(ids: impl IntoIterator<Item = Id>, may_grant: bool) -> String {
         let ids = list(ids);
+        let source = if may_grant { format!("({})", select_source()) } else { "NULL".to_owned() };
         format!(
-            "SELECT {TAG} id, owner, token, expires, released, barrier, RTRIM(queue), {NOW} \
+            "SELECT {TAG} id, owner, token, expires, released, barrier, RTRIM(queue), {NOW}, {source} \
              FROM lock_lease \
              WHERE id IN ({ids}) AND {CHECK_PRIMARY} > 0"
         )
     }
 
     /// Returns a row for which [`is_held_by`](Self::is_held_by) is true, in place of a read.
-    pub(crate) fn held(id: Id, owner: OwnerId, token: u64) -> Self {
-        Self { id: id.0.into(), owner: owner.to_string(), token, expires: 1, ..Self::default() }
+    pub(crate) fn held(id: Id, owner: OwnerId, token: u64, source: Option<i64>) -> Self {
+        Self { id: id.0.into(), owner: owner.to_string(), token, expires: 1, source, ..Self::default() }
     }
 
     pub(crate) fn find(rows: &[Self], id: Id) -> Self {
@@ -123,7 +129,7 @@ impl Row {
 
 impl FromRow for Row {
     fn from_row_opt(row: mysql_async::Row) -> Result<Self, FromRowError> {
-        let (id, owner, token, expires, released, barrier, queue, now) = FromRow::from_row_opt(row)?;
-        Ok(Self { id, owner, token, expires, released, barrier, queue, now })
+        let (id, owner, token, expires, released, barrier, queue, now, source) = FromRow::from_row_opt(row)?;
+        Ok(Self { id, owner, token, expires, released, barrier, queue, now, source })
     }
 }

@@ -5,23 +5,30 @@ use std::collections::BTreeMap;
 use crate::protocol::sql::{CHECK_PRIMARY, SETUP_SQL, TAG};
 
 /// Overrides the server's defaults that would break the protocol, or keep abandoned statements waiting. It then reads
-/// the variables that only a cluster has.
+/// the variables that identify the server, and those that only a cluster has.
 pub(crate) const CONFIGURE: &str = "\
     SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ; \
     SET autocommit = 1, \
         sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
+        time_zone = '+00:00', \
         sql_select_limit = 1000000, \
         innodb_lock_wait_timeout = 1, \
         lock_wait_timeout = 1; \
     SHOW VARIABLES \
-    WHERE Variable_name IN ('wsrep_on', 'group_replication_single_primary_mode', 'group_replication_consistency')";
+    WHERE Variable_name IN ('server_id', 'server_uuid', 'wsrep_on', 'group_replication_group_name', \
+                            'group_replication_single_primary_mode', 'group_replication_consistency')";
 
 /// Lists the running statements. On MySQL 9, reading `information_schema.processlist` instead fails while any statement
 /// has an emoji or binary data.
 pub(crate) const THREADS: &str = "SHOW PROCESSLIST";
 
-/// Reads the counters of semi-synchronous replication.
-pub(crate) const COUNTERS: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync%'";
+/// Reads the counters of semi-synchronous replication, the ID of a Galera cluster, and the uptime with the time before
+/// and after it.
+pub(crate) const STATUS: &str = "\
+    SELECT 'time_before' AS Variable_name, CONCAT(UNIX_TIMESTAMP()) AS Value; \
+    SHOW GLOBAL STATUS \
+    WHERE Variable_name LIKE 'Rpl_semi_sync%' OR Variable_name IN ('Uptime', 'wsrep_cluster_state_uuid'); \
+    SELECT 'time_after' AS Variable_name, CONCAT(UNIX_TIMESTAMP()) AS Value";
 
 /// Follows a write. If that is killed while it waits for a replica, MariaDB reports success unless a statement follows.
 pub(crate) const CONFIRM_WRITE: &str = ";DO 0";
@@ -31,11 +38,10 @@ pub(crate) fn on_primary(statements: &str) -> String {
     format!("SET @lock_mysql = {CHECK_PRIMARY};{statements}")
 }
 
-/// Reads the name, engine and comment of each table that the account can see, and whether a crash can lose commits.
+/// Reads the name, engine and comment of each table that the account can see.
 pub(crate) fn describe_tables() -> String {
     format!(
-        "SELECT {TAG} table_name, COALESCE(engine, ''), table_comment, \
-                @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1 \
+        "SELECT {TAG} table_name, COALESCE(engine, ''), table_comment \
          FROM information_schema.tables \
          WHERE table_schema = DATABASE() AND table_name IN ('lock_lease', 'lock_fence')"
     )

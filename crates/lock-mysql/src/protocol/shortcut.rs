@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::protocol::{
     request::{Action, Request},
+    server::select_source,
     sql::{BY_ID, CHECK_PRIMARY, Hex, NOW, TAG},
 };
 
@@ -24,12 +25,14 @@ pub(crate) fn to_sql(request: &Request, client: &str) -> Option<String> {
     }
 }
 
-/// Grants a key that has no row, or was released and has no waiters. The same check as in `Row::select` follows.
+/// Grants a key that has no row, or was released and has no waiters. The source of the grant is
+/// read afterward, with the same check as in `Row::select`.
 ///
 /// The last insert ID is the token of a grant, and otherwise 0. The number of affected rows proves nothing, because
 /// `CLIENT_FOUND_ROWS` makes it include unchanged rows.
 fn acquire(Request { id, name, owner, .. }: &Request, stamp: u64, ttl: Duration, client: &str) -> String {
     let (name, client, ttl) = (Hex(name), Hex(client), ttl.as_micros());
+    let select_source = select_source();
     let is_available = format!("expires = 0 AND barrier < {stamp}");
     // The barrier is compared again, because a cleanup that creates the row stores its owner ID there.
     let is_granted = format!("{is_available} AND owner = VALUES(owner)");
@@ -41,6 +44,6 @@ fn acquire(Request { id, name, owner, .. }: &Request, stamp: u64, ttl: Duration,
            token = IF({is_granted}, VALUES(token), token + LAST_INSERT_ID(0)), \
            client = IF({is_granted}, VALUES(client), client), \
            expires = IF({is_granted}, VALUES(expires), expires);\
-         SET @lock_mysql = {CHECK_PRIMARY}"
+         {select_source} AND {CHECK_PRIMARY} > 0"
     )
 }

@@ -11,12 +11,18 @@ pub const SETUP_SQL: &str = include_str!("../../sql/setup.sql");
 ///
 /// It fails with SQLSTATE 22003 if a transaction with a larger token has committed. You must then roll back, because
 /// the server only aborts the statement. It doesn't check that the lock is still held.
+///
+/// Outside a transaction, it protects nothing. MariaDB then fails it with the same SQLSTATE, but MySQL can't detect
+/// that.
 // A plain statement can't raise an error of its own, so it overflows. The server's message quotes the expression.
 // An existing row first gets the token minus one, because a cluster only detects conflicts on rows that have changed.
 pub const FENCE_SQL: &str = "\
     INSERT INTO lock_fence (id, token) \
     SELECT UNHEX(SHA2(CONVERT(? USING utf8mb4), 256)), ? \
-    FROM (SELECT 1 AS step UNION ALL SELECT 0) AS steps ORDER BY step DESC \
+    FROM (SELECT 1 AS step UNION ALL SELECT 0) AS steps \
+    /*M! WHERE (LENGTH('FENCE_SQL needs a transaction') * (@@autocommit AND NOT @@in_transaction)) \
+               + 9223372036854775807 > 0 */ \
+    ORDER BY step DESC \
     ON DUPLICATE KEY UPDATE \
       token = IF(token <= VALUES(token), \
                  VALUES(token) - step, \

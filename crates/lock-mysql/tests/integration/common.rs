@@ -5,7 +5,8 @@ pub(crate) use std::time::Duration;
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    assert_handoff, assert_held_for, assert_rejected, becomes, hold_many, log, served, soon, wait,
+    assert_handoff, assert_held_for, assert_paused, assert_rejected, becomes, hold_many, log, served, soon,
+    wait,
 };
 pub(crate) use lock_mysql::{
     ErrorKind, LockGuard, MysqlLocker, Options, SETUP_SQL,

@@ -40,6 +40,21 @@ async fn a_counter_only_loses_updates_without_the_fence() -> Result<()> {
     inject_faults(&server, UNFENCED, LOST_UPDATES).await
 }
 
+#[tokio::test]
+async fn mariadb_rejects_a_fence_outside_a_transaction() -> Result<()> {
+    let server = Mysql::start()?;
+    let mut conn = client(&create_account(&server, "app")?).await?;
+    for begin in ["BEGIN", "SET autocommit = 0"] {
+        let outside = conn.exec_drop(FENCE_SQL, (KEY, 1)).await;
+        let is_rejected = outside.is_err_and(|error| error.to_string().contains("needs a transaction"));
+        assert_eq!(is_rejected, server.sql("SELECT VERSION()")?.contains("MariaDB"));
+        conn.query_drop(begin).await?;
+        conn.exec_drop(FENCE_SQL, (KEY, 1)).await?;
+        conn.query_drop("COMMIT").await?;
+    }
+    Ok(())
+}
+
 async fn work(url: &str) -> Result<()> {
     let locks =
         MysqlLocker::connect(url, Options::default().with_ttl(SHORT_TTL.get()).with_name("worker")).await?;

@@ -49,3 +49,22 @@ async fn a_lagging_node_neither_loses_a_lock_nor_accepts_a_former_holder() -> Re
     assert_eq!(ledger()?, format!("{old}\n{new}"), "the former holder got {stale:?}");
     Ok(guard.release().await?)
 }
+
+#[tokio::test]
+async fn a_node_that_restarts_causes_no_pause() -> Result<()> {
+    let Some([first, second]) = Mysql::galera()? else {
+        eprintln!("skipped: this test needs MariaDB and Galera");
+        return Ok(());
+    };
+    // This is common on Galera, because the other nodes have each commit.
+    second.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 2")?;
+    let locks = connect(&second.url()).await?;
+    let guard = take(&locks, KEY).await?;
+    second.stop()?;
+    second.restart()?;
+    becomes("the node to join again", true, || Ok(second.sql("SELECT * FROM lock_fence").is_ok())).await;
+    for locks in [&locks, &connect(&second.url()).await?, &connect(&first.url()).await?] {
+        locks.lock_timeout("other", TTL.get()).await?.release().await?;
+    }
+    Ok(guard.release().await?)
+}

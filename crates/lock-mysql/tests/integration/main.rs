@@ -2,6 +2,7 @@
 
 mod common;
 mod connections;
+mod failover;
 mod fence;
 mod galera;
 mod replication;

@@ -22,7 +22,10 @@ async fn a_switchover_loses_no_lock() -> Result<()> {
         idle.push(connect(&url).await?);
     }
     let waiter = wait(&*connect(&url(proxy.port())).await?, "root");
-    client(&old.url()).await?.exec_drop(FENCE_SQL, ("app", guards[0].fencing_token().get())).await?;
+    let mut application = client(&old.url()).await?;
+    application.query_drop("SET autocommit = 0").await?;
+    application.exec_drop(FENCE_SQL, ("app", guards[0].fencing_token().get())).await?;
+    application.query_drop("COMMIT").await?;
     assert_held_for(&guards, TTL.get() / 2).await;
 
     old.sql("SET GLOBAL read_only = ON")?;
@@ -32,7 +35,9 @@ async fn a_switchover_loses_no_lock() -> Result<()> {
     proxy.retarget(new.address());
 
     assert_rejected(connect(&old.url()).await, ErrorKind::Unavailable, "read-only");
-    let _guard = take(&connect(&new.url()).await?, KEY).await?;
+    let newcomer = connect(&new.url()).await?;
+    new.end_recovery_pause()?;
+    let _guard = take(&newcomer, KEY).await?;
     for locks in &idle {
         ensure!(locks.try_lock(KEY).await?.is_none(), "the old primary granted the key");
     }

@@ -26,6 +26,8 @@ async fn a_locker_outlasts_a_restore_without_creating_the_table() -> Result<()> 
     server.sql("DROP TABLE lock_lease")?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "was dropped");
     server.sql(SETUP_SQL)?;
+    assert_paused(&locks, "has lost").await;
+    server.end_recovery_pause()?;
     ensure!(take(&locks, KEY).await?.fencing_token() > first.fencing_token());
     Ok(())
 }
@@ -39,6 +41,8 @@ async fn an_election_ends_or_recovers_if_the_table_stays_missing() -> Result<()>
     let holder = take(&locks, KEY).await?;
     server.sql("DROP TABLE lock_lease")?;
     assert_rejected(soon("an error", restricted.campaign(KEY)).await, ErrorKind::Auth, "CREATE TABLE");
+    assert_paused(&locks, "has lost").await;
+    server.end_recovery_pause()?;
     let leader = soon("a new table", locks.campaign(KEY)).await?;
     ensure!(!holder.is_held() && leader.fencing_token() > holder.fencing_token());
     Ok(())
@@ -104,7 +108,7 @@ async fn hundreds_of_lockers_can_join_and_leave_a_queue_at_once() -> Result<()> 
         lockers.push(connect(&url).await?);
     }
     let guard = take(&locks, KEY).await?;
-    let waiting = || server.sql("SELECT LENGTH(RTRIM(queue)) DIV 12 FROM lock_lease");
+    let waiting = || server.sql("SELECT MAX(LENGTH(RTRIM(queue))) DIV 12 FROM lock_lease");
     let waiters: Vec<_> = lockers.iter().map(|locks| wait(locks, KEY)).collect();
     becomes("the number of waiters", "300".to_owned(), waiting).await;
     waiters.iter().for_each(|waiter| waiter.abort());

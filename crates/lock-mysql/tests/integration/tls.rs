@@ -33,6 +33,11 @@ async fn each_mode_verifies_what_it_should() -> Result<()> {
         (format!("{url}?ssl-mode=verify_identity"), ErrorKind::InvalidInput, "UnknownIssuer"),
         (format!("{url}?ssl-ca={other_ca}"), ErrorKind::InvalidInput, "invalid peer certificate"),
         (
+            format!("{url}?ssl-mode=required&ssl-ca={other_ca}"),
+            ErrorKind::InvalidInput,
+            "invalid peer certificate",
+        ),
+        (
             format!("{other_name}?ssl-mode=verify_identity&ssl-ca={ca}"),
             ErrorKind::InvalidInput,
             "not valid for name",

@@ -2,7 +2,7 @@
 
 use crate::common::*;
 
-const WAITERS: &str = "SELECT SUM(LENGTH(RTRIM(queue)) DIV 12) FROM lock_lease";
+const WAITERS: &str = "SELECT SUM(LENGTH(RTRIM(queue)) DIV 12) FROM lock_lease WHERE name <> '%server'";
 
 #[tokio::test]
 async fn crashed_waiters_do_not_reorder_the_others() -> Result<()> {

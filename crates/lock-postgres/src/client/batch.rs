@@ -12,7 +12,7 @@ use tokio_postgres::Row;
 use crate::{
     client::{Response, Server, connection::Param, pool::Connections},
     error::is_lock_timeout,
-    protocol::statements::Statement,
+    protocol::{lineage::source, statements::Statement},
 };
 
 /// The server executes the statements of a connection one at a time, and the overhead of a statement equals the cost of
@@ -39,9 +39,16 @@ pub(crate) struct ClaimResponse<T> {
     pub(crate) resent: bool,
 }
 
-/// The response to an acquire. A grant has the token and the id of the table. A rejection has no token, and the time in
-/// ms until the holder's lease expires.
+/// The response to an acquire. A grant has the token and its source. A rejection has no token, and the time in ms
+/// until the holder's lease expires.
 pub(crate) type AcquireRow = (Option<i64>, Option<i64>);
+
+pub(crate) fn acquire_row(row: &Row) -> AcquireRow {
+    match row.get(1) {
+        Some(token) => (Some(token), source(row.get(2), row)),
+        None => (None, row.get(2)),
+    }
+}
 
 /// A statement that accepts many claims. New claims are collected while the previous batch is in flight.
 pub(crate) struct BatchedStatement<T> {

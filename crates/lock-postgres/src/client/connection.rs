@@ -4,7 +4,7 @@ use std::{
     mem,
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -25,20 +25,20 @@ use crate::{
     client::{
         health::{Health, lock_timeout},
         prepared::Prepared,
-        signature::{Typed, signature},
         subscriptions::Subscriptions,
         window::Window,
     },
-    config::Target,
+    config::{
+        Target,
+        connect::{Search, announced_process_id},
+    },
     error,
+    protocol::lineage::Lineage,
 };
 
-/// Describes the session. A pooler opens its server connections with its own startup parameters, and applies the
-/// client's `application_name` later or never. So if the name arrived at startup, the session belongs to this
-/// connection.
+/// Describes the session.
 const DESCRIBE: &str = "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on', \
-    EXISTS (SELECT FROM pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1), \
-    current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') <> 'local', \
+    current_setting('synchronous_standby_names') <> '', \
     has_table_privilege('pg_catalog.pg_locks', 'SELECT') \
     AND has_table_privilege('pg_catalog.pg_stat_activity', 'SELECT'), pg_backend_pid()";
 
@@ -51,7 +51,7 @@ pub(crate) enum Param {
 
 impl Param {
     /// Returns the value with its type, so that the statement does not have to be prepared under a name.
-    fn typed(&self) -> Typed<'_> {
+    fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
         match self {
             Self::Text(text) => (text, Type::TEXT),
             Self::Texts(texts) => (texts, Type::TEXT_ARRAY),
@@ -75,6 +75,8 @@ pub(crate) struct Connection {
     /// The provider's credential with which this connection has logged in.
     pub(super) credential: Option<Credential>,
     pub(super) process_id: i32,
+    /// The server's lineage at the first check of the table, or `None` if the server hides it.
+    pub(super) lineage: OnceLock<Option<Lineage>>,
     pub(super) waits_for_standby: bool,
     pub(super) may_read_activity: bool,
     window: Window,
@@ -120,16 +122,22 @@ impl Events {
 
 impl Connection {
     /// Opens a connection that a task of the current runtime drives. Call [`prepare`](Self::prepare) before using it.
-    pub(crate) async fn open(target: &Target, timeout: Duration, progress: &Progress) -> Result<Self> {
+    pub(crate) async fn open(
+        target: &Target,
+        search: Search,
+        timeout: Duration,
+        progress: &Progress,
+    ) -> Result<Self> {
         let events: Arc<Events> = Arc::default();
         let receiver = Arc::clone(&events);
         let ((client, task), credential) =
-            target.connect(timeout, progress, move |message| receiver.receive(message)).await?;
+            target.connect(search, timeout, progress, move |message| receiver.receive(message)).await?;
         Ok(Self {
             client,
             task,
             credential,
             process_id: 0,
+            lineage: OnceLock::new(),
             waits_for_standby: false,
             may_read_activity: false,
             window: Window::new(),
@@ -143,17 +151,10 @@ impl Connection {
     }
 
     /// Checks that the server is a primary, and sets up the session if it belongs to this connection.
-    /// `is_pooled` is whether an earlier connection has turned out to go through a pooler.
-    pub(crate) async fn prepare(
-        &mut self,
-        target: &Target,
-        request_timeout: Duration,
-        is_pooled: bool,
-    ) -> Result<()> {
+    pub(crate) async fn prepare(&mut self, target: &Target, request_timeout: Duration) -> Result<()> {
         let to_error = |error: tokio_postgres::Error| error::request_error(error, &target.server());
-        let rows: Vec<Row> =
-            self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(to_error)?;
-        let [is_standby, is_read_only, is_direct, waits_for_standby, may_read_activity]: [bool; 5] =
+        let rows: Vec<Row> = self.query(DESCRIBE, &[]).await.map_err(to_error)?;
+        let [is_standby, is_read_only, waits_for_standby, may_read_activity]: [bool; 4] =
             std::array::from_fn(|column| rows[0].get(column));
         if is_standby {
             let message = "the server is a standby, which grants no locks; connect to the primary, or list all \
@@ -163,8 +164,10 @@ impl Connection {
         self.is_read_only = is_read_only;
         self.waits_for_standby = waits_for_standby;
         self.may_read_activity = may_read_activity;
-        self.process_id = rows[0].get(5);
-        self.owns_session = !is_pooled && target.owns_session().unwrap_or(is_direct);
+        self.process_id = rows[0].get(4);
+        // A pooler that shares sessions has to announce an ID of its own, so that it can route cancel requests.
+        let is_direct = announced_process_id(&self.client).await == Some(self.process_id);
+        self.owns_session = target.owns_session().unwrap_or(is_direct);
         if self.owns_session {
             // A serializable renewal conflicts with the fenced transaction that read the row, and can abort it.
             let mut sql = format!(
@@ -185,7 +188,7 @@ impl Connection {
     /// Starts to prepare `sql` on its second use. A task does that, so that no request has to wait for it.
     pub(crate) fn start_preparing(self: &Arc<Self>, sql: &Arc<str>, params: &[Param]) {
         if self.prepared.as_ref().is_some_and(|prepared| prepared.choose(sql)) {
-            let types: Vec<Type> = self.typed(sql, params).into_iter().map(|(_, ty)| ty).collect();
+            let types: Vec<Type> = params.iter().map(|param| param.typed().1).collect();
             let (connection, sql) = (Arc::clone(self), Arc::clone(sql));
             tokio::spawn(async move {
                 if let Some(prepared) = &connection.prepared {
@@ -199,14 +202,8 @@ impl Connection {
         self.prepared.as_ref()?.get(sql)
     }
 
-    /// Returns `params` with their types. Only an owned session needs a signature, because other requests are neither
-    /// prepared nor pipelined.
-    fn typed<'a>(&self, sql: &str, params: &'a [Param]) -> Vec<Typed<'a>> {
-        let mut typed: Vec<_> = params.iter().map(Param::typed).collect();
-        if self.owns_session {
-            typed.extend(signature(sql));
-        }
-        typed
+    pub(super) fn hides_lineage(&self) -> bool {
+        self.lineage.get() == Some(&None)
     }
 
     /// Runs one statement in a transaction of its own, and returns after the commit.
@@ -224,7 +221,7 @@ impl Connection {
         sql: &str,
         params: &[Param],
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let params = self.typed(sql, params);
+        let params: Vec<_> = params.iter().map(Param::typed).collect();
         let response = if let Some(statement) = &self.prepared(sql) {
             let values: Vec<&(dyn ToSql + Sync)> = params.iter().map(|(value, _)| *value).collect();
             self.send(turn, pin!(self.client.query(statement, &values))).await

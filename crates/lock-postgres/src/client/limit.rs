@@ -22,6 +22,7 @@ use crate::{
         table::Table,
     },
     config::{Target, connect::warn_once},
+    protocol::lineage::Lineage,
 };
 
 /// The main, the spare and both extra connections.
@@ -142,6 +143,15 @@ impl ConnectionLimit {
             task: connection.task.clone(),
             process_id: connection.process_id,
         });
+    }
+
+    /// Abandons the connections to a primary that `newest` has replaced.
+    pub(super) fn abandon_replaced(&self, newest: &Lineage) {
+        for connection in self.admitted.lock().iter().filter_map(|old| old.connection.upgrade()) {
+            if matches!(connection.lineage.get(), Some(Some(lineage)) if newest.replaces(lineage)) {
+                connection.health.abandon();
+            }
+        }
     }
 
     fn process_ids(&self) -> Vec<String> {

@@ -8,10 +8,7 @@
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -25,8 +22,9 @@ use tokio::{runtime::Handle, time};
 
 use crate::{
     client::{connection::Connection, limit::ConnectionLimit, table::Table},
-    config::Target,
-    protocol::statements::Kind,
+    config::{Target, connect::Search},
+    error::request_error,
+    protocol::{lineage::Lineage, statements::Kind},
 };
 
 /// The shortest timeout for checking the table, because a new server process has to load the catalog first.
@@ -57,8 +55,6 @@ struct Dialer {
     request_timeout: Duration,
     progress: Arc<Progress>,
     limit: ConnectionLimit,
-    /// Whether a request has revealed a pooler that `Connection::prepare` doesn't detect.
-    is_pooled: AtomicBool,
 }
 
 /// Holds a connection until it fails or is replaced.
@@ -93,7 +89,6 @@ impl Connections {
                 request_timeout,
                 progress,
                 limit: ConnectionLimit::default(),
-                is_pooled: AtomicBool::new(false),
             }),
             runtimes: PerRuntime::new(background),
             main: Arc::default(),
@@ -141,21 +136,22 @@ impl Connections {
         on_timeout_restart(is_outdated.as_mut(), || progress.report(start)).await
     }
 
-    /// Replaces all connections with ones that neither prepare nor pipeline. Only a pooler can change a session's
-    /// prepared statements, and it could also mix up pipelined requests.
-    pub(crate) fn report_pooler(&self) {
-        if !self.dialer.is_pooled.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                server = self.target().server(),
-                "a connection pooler shares this client's session; add pool_mode=transaction to the connection string"
-            );
+    /// Opens a connection, and abandons all others if it leads to a newer primary.
+    pub(crate) async fn find_primary(&self) -> Result<()> {
+        let Dialer { target, request_timeout, progress, limit, .. } = &*self.dialer;
+        if self.main.get().is_some_and(|main| main.hides_lineage()) {
+            return Ok(());
         }
-        let slots = [&self.main, &self.spare, &self.extra.slot, &self.extra_for_releases.slot];
-        for connection in slots.into_iter().filter_map(|slot| slot.get_even_if_unresponsive()) {
-            if connection.owns_session {
-                connection.health.abandon();
-            }
+        let connection = Connection::open(target, Search::AllHosts, *request_timeout, progress).await?;
+        let response = time::timeout(self.dialer.timeout(), connection.query(&Lineage::query(), &[])).await;
+        connection.close_soon();
+        let rows = response
+            .map_err(|_| Error::no_response(self.dialer.timeout()))?
+            .map_err(|error| request_error(error, &target.server()))?;
+        if let Some(lineage) = Lineage::read(&rows[0]) {
+            limit.abandon_replaced(&lineage);
         }
+        Ok(())
     }
 
     /// Checks the lock table again, because a response suggests that it has changed.
@@ -247,12 +243,12 @@ impl Dialer {
         let start = time::Instant::now();
         // Most of the timeout of the requests that are waiting must be left for connecting.
         slot.backoff.wait(self.request_timeout / 4).await;
-        let mut connection = Connection::open(&self.target, self.request_timeout, &self.progress).await?;
+        let mut connection =
+            Connection::open(&self.target, Search::LastHostFirst, self.request_timeout, &self.progress)
+                .await?;
         self.progress.report(start);
         let prepare = async {
-            connection
-                .prepare(&self.target, self.request_timeout, self.is_pooled.load(Ordering::Relaxed))
-                .await?;
+            connection.prepare(&self.target, self.request_timeout).await?;
             self.limit.check_server(&connection, &self.target, &self.table, self.request_timeout).await
         };
         if let Err(error) = self.check_with_timeout(prepare).await {
@@ -269,6 +265,9 @@ impl Dialer {
             if may_rotate && error.kind() == ErrorKind::Auth { error.transient() } else { error }
         })?;
         self.progress.report(start);
+        if let Some(Some(lineage)) = connection.lineage.get() {
+            self.limit.abandon_replaced(lineage);
+        }
         // Keep a connection that has recovered in the meantime, because waiters may be listening on it.
         Ok(slot.get().unwrap_or_else(|| Arc::clone(slot.connection.lock().insert(connection))))
     }

@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::task::AbortHandle;
 use tokio_postgres::{AsyncMessage, Client, Config};
 
-use crate::config::connect::{AmbiguousAt, Dialer, Environment, Settings, invalid, warn_once};
+use crate::config::connect::{AmbiguousAt, Dialer, Environment, Search, Settings, invalid, warn_once};
 
 /// The characters that are percent-encoded in a database name or a socket directory.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -25,32 +25,32 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 ///
 /// # TLS
 ///
-/// Without the Cargo feature `tls` or `tls-no-provider`, a connection that requires TLS fails, and `sslmode=prefer`
-/// logs a warning if the server offers TLS.
+/// Without the Cargo feature `tls` or `tls-no-provider`, a connection that requires TLS fails.
 ///
-/// With `prefer`, the client falls back to plaintext if the TLS handshake fails or `pg_hba.conf` rejects the encrypted
-/// connection, and logs a warning. It doesn't fall back after a wrong password or token, or for a disabled role.
-///
-/// If a certificate or key file cannot be read, `require` and the stricter modes fail. `allow` and `prefer` log a
-/// warning and continue without the file.
+/// With `prefer`, a connection to a server that offers TLS is either encrypted or fails. The exception is a loopback
+/// address. There, the client logs a warning and falls back to plaintext if it was built without TLS, if the handshake
+/// fails, or if `pg_hba.conf` rejects the encrypted connection. It doesn't fall back after a wrong password or token,
+/// for a disabled role, or if a certificate or key file cannot be read.
 ///
 /// The following differs from libpq. The *root file* is `sslrootcert`, or `~/.postgresql/root.crt` if that exists.
 ///
 /// - A certificate that a CA has signed must use X.509 version 3, and must list the host as a subject alternative name.
 ///   Version 1 certificates and host names in the common name only work if the root file contains the server's
 ///   certificate itself.
-/// - P-521 keys, RSA-PSS keys and ECDSA signatures with SHA-512 are not supported. With `prefer`, these and version 1
-///   certificates can make the client fall back to plaintext where `psql` would encrypt. Use `require` to rule that
-///   out.
+/// - P-521 keys, RSA-PSS keys and ECDSA signatures with SHA-512 are not supported.
 /// - Channel binding is not available if the server's certificate is signed with RSA-PSS, Ed25519, or ECDSA with
 ///   SHA-512.
 /// - Every certificate in the root file is trusted, even if it is an intermediate certificate whose root is missing.
-/// - Certificate revocation lists are not supported. `~/.postgresql/root.crl` is ignored with a warning.
+/// - Certificate revocation lists are not supported. If the server is verified, `~/.postgresql/root.crl` causes
+///   an error.
 /// - With `sslnegotiation=direct`, the client doesn't check that the server has selected the PostgreSQL protocol in
 ///   ALPN.
 /// - The client doesn't check the permissions of the key file.
 ///
 /// # Hosts and timeouts
+///
+/// If several hosts are primaries, the client uses the one with the latest timeline. Once one primary has responded,
+/// the other hosts get one more second, or as much time as the first one needed.
 ///
 /// If transactions on a primary are read-only by default, the client only uses it when no other host is writable.
 /// Unlike libpq, the client tries all hosts if `host` appears more than once, and logs a warning.
@@ -218,8 +218,8 @@ impl Target {
         format!("{server}/{}?{query}", utf8_percent_encode(&user.unwrap_or_default(), RESERVED))
     }
 
-    pub(crate) fn application_name(&self) -> &str {
-        self.dialer.settings.config.get_application_name().unwrap_or_default()
+    pub(crate) fn has_default_schema(&self) -> bool {
+        self.schema.is_none()
     }
 
     /// Returns whether a connection keeps its server session, if the connection string specifies that.
@@ -259,6 +259,7 @@ impl Target {
     /// message of the returned connection in order, and then `None` when the connection closes.
     pub(crate) async fn connect(
         &self,
+        search: Search,
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
@@ -268,7 +269,7 @@ impl Target {
                                  the parameter schema=public to silence this warning";
             warn_once(&self.server(), message);
         }
-        self.dialer.connect(request_timeout, progress, on_message).await
+        self.dialer.connect(search, request_timeout, progress, on_message).await
     }
 }
 

@@ -12,7 +12,11 @@ use lock_core::{
 };
 use tokio_postgres::error::SqlState;
 
-use crate::{client::connection::Connection, config::Target, error::request_error};
+use crate::{
+    client::connection::Connection,
+    config::{Target, connect::Search},
+    error::request_error,
+};
 
 /// Connects to the advisory locks of a database, for [`Locker::also_locking`]. They exclude clients that call
 /// `pg_advisory_lock` or `pg_advisory_xact_lock` **in the same database**. This creates no table.
@@ -68,7 +72,8 @@ struct Server {
 impl Server {
     async fn connect(&self) -> Result<Connection> {
         let timeout = self.timing.request_timeout();
-        let mut connection = Connection::open(&self.target, timeout, &self.progress).await?;
+        let mut connection =
+            Connection::open(&self.target, Search::LastHostFirst, timeout, &self.progress).await?;
         // A new server process has to load the catalog first.
         let timeout = timeout.max(Duration::from_secs(2));
         let prepared = self.progress.exchange(timeout, self.prepare(&mut connection)).await;
@@ -80,10 +85,10 @@ impl Server {
     }
 
     async fn prepare(&self, connection: &mut Connection) -> Result<()> {
-        connection.prepare(&self.target, self.timing.request_timeout(), false).await?;
+        connection.prepare(&self.target, self.timing.request_timeout()).await?;
         if !connection.owns_session {
             let message = "advisory locks are not safe through a connection pooler; connect directly to PostgreSQL, \
-                           without pool_mode, and with an application_name of at most 63 ASCII characters";
+                           without pool_mode";
             return Err(Error::new(ErrorKind::UnsafeConfig, message));
         }
         // The other timeouts would cost a waiter its position. The last one only exists since PostgreSQL 17.

@@ -1,8 +1,7 @@
 //! Renews leases in batches.
 
-use std::sync::Arc;
-
 use lock_core::{
+    __private::GatedServer,
     Error, Result,
     backend::{Claim, Renewal},
 };
@@ -16,6 +15,7 @@ use crate::{
 impl PostgresStore {
     /// Renews the exclusive locks and the shared ones, and returns the results in the order of `claims`.
     pub(super) async fn renew_claims(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
+        self.server.before_renewal().await;
         let (readers, writers): (Vec<&Claim>, Vec<&Claim>) =
             claims.iter().partition(|claim| claim.is_shared());
         let (writers, readers) = tokio::join!(
@@ -65,13 +65,7 @@ impl PostgresStore {
         let args: Vec<_> = claims.iter().map(|claim| self.claim_args(claim)).collect();
         let responses = mode.renewals.send_all(&args).await?;
         if responses.iter().any(|response| response.row.is_none()) {
-            // The table may have been replaced, and a holder may be the only client that knows the old one.
-            let server = Arc::clone(&self.server);
-            self.server
-                .connections
-                .runtimes
-                .background()
-                .spawn(async move { server.connections.recheck_table().await });
+            self.server.report_missing_lease();
         }
         let to_renewal = |(response, claim): (ClaimResponse<Option<i64>>, &&Claim)| {
             Renewal::of(has_token(claim, response.row.flatten()), claim.ttl())

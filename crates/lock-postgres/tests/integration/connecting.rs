@@ -12,6 +12,9 @@ use test_cluster::{Behaviour, Direction, scaled};
 
 use crate::common::*;
 
+/// Linux delivers this to 127.0.0.1, but the client treats it like any address on a network.
+pub(crate) const NOT_LOOPBACK: &str = "hostaddr=0.0.0.0";
+
 /// The warnings about one server, starting when this value is created.
 pub(crate) struct Warnings(String);
 
@@ -136,8 +139,10 @@ async fn a_build_without_tls_reports_the_missing_feature() -> Result<()> {
     enable_tls(&postgres, &server.cert.pem(), &server.signing_key.serialize_pem(), "")?;
     connect(&postgres, long_ttl()).await?;
     assert_eq!(warnings.count("built without the `tls` feature"), 1);
-    let result = PostgresLocker::connect(format!("{}?sslmode=require", postgres.url()), long_ttl()).await;
-    assert_rejected(result, ErrorKind::InvalidInput, "enable the `tls` feature");
+    for parameter in ["sslmode=require", NOT_LOOPBACK] {
+        let result = PostgresLocker::connect(format!("{}?{parameter}", postgres.url()), long_ttl()).await;
+        assert_rejected(result, ErrorKind::InvalidInput, "enable the `tls` feature");
+    }
     Ok(())
 }
 

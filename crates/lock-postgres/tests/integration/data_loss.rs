@@ -2,15 +2,13 @@
 
 use crate::common::*;
 
-/// Makes a pause after data loss look as if it had started two hours ago.
-const END_PAUSE: &str = "UPDATE lock_lease SET until = until - interval '2 hours' WHERE name = '%table'";
-
 /// Replaces the table with a copy that has all of its rows, as the restore of an earlier dump does.
 const RESTORE: &str = "CREATE TABLE dump (LIKE lock_lease INCLUDING ALL); INSERT INTO dump TABLE lock_lease; \
-                       UPDATE dump SET owner = NULL; DROP TABLE lock_lease; ALTER TABLE dump RENAME TO lock_lease";
+                       UPDATE dump SET owner = NULL; DROP TABLE lock_lease CASCADE; \
+                       ALTER TABLE dump RENAME TO lock_lease";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
+async fn data_loss_pauses_the_grants_of_all_clients() -> Result<()> {
     let postgres = Postgres::start()?;
     let drop_schema = "DROP SCHEMA public CASCADE; CREATE SCHEMA public";
     let delete = "DELETE FROM lock_lease WHERE name <> ''";
@@ -27,22 +25,18 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
             if has_new_client {
                 connect(&postgres, long_ttl()).await?;
             }
-            ensure!(contender.try_lock(KEY).await?.is_none(), "{loss}: the holder may still be working");
+            assert_paused(&contender, "the database has").await;
             let later = connect(&postgres, long_ttl()).await?;
-            ensure!(
-                later.try_lock("other").await?.is_none(),
-                "{loss}: the pause applies to all clients and keys"
-            );
+            assert_paused(&later, "the database has").await;
 
-            postgres.sql(END_PAUSE)?;
+            postgres.end_recovery_pause()?;
             let next = soon("the key after the pause", contender.lock(KEY)).await?;
             ensure!(next.fencing_token() > guard.fencing_token(), "{loss}: tokens increase");
             next.release().await?;
-            let late: Option<LockGuard> = idle.try_lock("other").await?;
+            let late: Option<LockGuard> =
+                soon("an attempt without another pause", idle.try_lock("other")).await?;
             let identity = later.holder("other").await?.and_then(|holder| holder.identity);
-            late.context("a client that notices the loss late must not start another pause")?
-                .release()
-                .await?;
+            late.context("the key is free")?.release().await?;
             ensure!(identity.is_some(), "{loss}: the name is stored again");
         }
     }
@@ -50,8 +44,22 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_role_that_cannot_repair_the_table_warns_once_about_its_loss() -> Result<()> {
-    lock_conformance::log::capture();
+async fn a_new_client_detects_a_loss_that_left_the_functions() -> Result<()> {
+    let postgres = Postgres::start()?;
+    connect(&postgres, long_ttl()).await?;
+    for table in ["lock_lease", "lock_fence_call"] {
+        ensure!(postgres.sql(&format!("DROP TABLE {table}")).is_err(), "a generated migration must fail");
+    }
+    for loss in ["DROP TABLE lock_lease CASCADE", "TRUNCATE lock_lease", RESTORE] {
+        postgres.sql(loss)?;
+        assert_paused(&*connect(&postgres, long_ttl()).await?, "the database has").await;
+        postgres.end_recovery_pause()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_that_cannot_repair_the_table_is_told_to_run_the_setup() -> Result<()> {
     let postgres = Postgres::start()?;
     postgres.sql(&setup_sql("dropped"))?;
     postgres.sql(
@@ -61,12 +69,8 @@ async fn a_role_that_cannot_repair_the_table_warns_once_about_its_loss() -> Resu
     let locks =
         PostgresLocker::connect(url_for_user(&postgres, "app") + "?schema=dropped", long_ttl()).await?;
     locks.lock(KEY).await?.release().await?;
-    postgres.sql("DROP TABLE dropped.lock_lease")?;
-    for _ in 0..2 {
-        assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "has no lock table");
-    }
-    let warnings = lock_conformance::log::warnings_containing("\"dropped\" was dropped, emptied or restored");
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    postgres.sql("DROP TABLE dropped.lock_lease CASCADE")?;
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "has no lock table");
     Ok(())
 }
 
@@ -76,15 +80,16 @@ async fn a_holder_starts_the_pause_and_a_monitor_does_not() -> Result<()> {
     let holder = connect(&postgres, long_ttl().with_renew_every(Duration::from_millis(50))).await?;
     let monitor =
         PostgresLocker::connect_existing(postgres.url(), long_ttl()).await?.context("the table exists")?;
-    let pause = "SELECT ttl FROM lock_lease WHERE name = '%table'";
+    let pause = "SELECT until > now() FROM lock_lease WHERE name = '%server'";
     let _guard = holder.lock(KEY).await?;
     postgres.sql(RESTORE)?;
-    wait_for_sql(&postgres, pause, "3600000").await;
+    wait_for_sql(&postgres, pause, "t").await;
 
-    postgres.sql("UPDATE lock_lease SET ttl = 0 WHERE name = '%table'")?;
+    holder.close().await;
+    postgres.end_recovery_pause()?;
     postgres.restart()?;
     monitor.holder(KEY).await?;
-    assert_eq!(postgres.sql(pause)?, "0");
+    assert_eq!(postgres.sql(pause)?, "f");
     Ok(())
 }
 

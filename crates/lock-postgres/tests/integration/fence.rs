@@ -10,7 +10,8 @@ use test_cluster::{PgBouncer, scaled};
 use crate::common::*;
 
 async fn fence(client: &Client, token: i64) -> Result<u64, tokio_postgres::Error> {
-    client.execute("SELECT lock_fence($1, $2)", &[&KEY, &token]).await
+    // The second column lets tests probe a token outside a transaction.
+    client.execute("SELECT lock_fence($1, $2), 1", &[&KEY, &token]).await
 }
 
 /// Expires the lease of the key, as if the holder had stalled for a whole TTL.
@@ -69,6 +70,60 @@ async fn a_fence_survives_a_detach_and_excludes_a_resume() -> Result<()> {
     assert_lost(&fence(&user, first).await.expect_err("the lock has a new token"));
     let stale = fence(&snapshot, first).await.expect_err("the snapshot is older than the resume");
     assert_eq!(stale.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fence_outside_a_transaction_fails() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let guard = connect(&postgres, long_ttl()).await?.lock("job(1)").await?;
+    postgres.sql(
+        "CREATE TABLE orders AS SELECT 0 AS paid; CREATE ROLE app LOGIN; \
+         GRANT SELECT, UPDATE ON lock_lease, orders TO app",
+    )?;
+    let user = client_at(&url_for_user(&postgres, "app")).await?;
+    let call = format!("lock_fence('job(1)', {})", token(&guard));
+    for query in [
+        format!("SELECT {call}"),
+        format!("/** no void */ SELECT {call}::text"),
+        format!("/* app */ -- fence\n select \"public\".{call} AS fence_1; /* trace */"),
+        format!("SELECT 1 FROM {}", call.replace("'job(1)'", "concat('job', '(1)')")),
+    ] {
+        let simple = user.batch_execute(&query).await.err();
+        let (unnamed, prepared) =
+            (user.query_typed(&query, &[]).await.err(), user.execute(&query, &[]).await.err());
+        for error in [simple, unnamed, prepared] {
+            assert_eq!(error.context(query.clone())?.code(), Some(&SqlState::NO_ACTIVE_SQL_TRANSACTION));
+        }
+        user.batch_execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE").await?;
+        user.execute(&query, &[]).await?;
+        user.batch_execute("COMMIT").await?;
+    }
+    // In these queries, the write is in the same transaction as the fence.
+    user.batch_execute(&format!("SELECT {call}; UPDATE orders SET paid = 1")).await?;
+    user.batch_execute(&format!("UPDATE orders SET paid = 2 FROM {call}")).await?;
+    ensure!(
+        user.batch_execute("INSERT INTO lock_fence_call DEFAULT VALUES").await.is_err(),
+        "no role can fill the table"
+    );
+    assert_eq!(postgres.sql("SELECT count(*) FROM lock_fence_call")?, "0");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn serializable_transactions_do_not_conflict_because_of_their_fences() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    // Small tables would be scanned.
+    postgres.sql("VACUUM ANALYZE")?;
+    let users = [client(&postgres).await?, client(&postgres).await?];
+    let fence = format!("SELECT lock_fence('{KEY}', {})", token(&guard));
+    for statement in ["BEGIN ISOLATION LEVEL SERIALIZABLE", &fence, &fence, "COMMIT"] {
+        for user in &users {
+            user.batch_execute(statement).await?;
+        }
+    }
     Ok(())
 }
 
@@ -194,6 +249,7 @@ async fn long_keys_are_fenced_in_any_encoding() -> Result<()> {
         let key: String = "café".repeat(250);
         let guard = PostgresLocker::connect(&url, long_ttl()).await?.lock(&key).await?;
         let user = client_at(&url).await?;
+        user.batch_execute("BEGIN").await?;
         user.execute("SELECT lock_fence($1, $2)", &[&key, &token(&guard)]).await.context(encoding)?;
     }
     Ok(())
@@ -263,7 +319,7 @@ async fn the_fence_rejects_an_old_snapshot_after_table_maintenance() -> Result<(
         "REINDEX TABLE lock_lease",
         "ALTER TABLE lock_lease ADD COLUMN filler float DEFAULT random()",
         "TRUNCATE lock_lease; INSERT INTO lock_lease TABLE copy.lock_lease",
-        "DROP TABLE lock_lease; ALTER TABLE copy.lock_lease SET SCHEMA public",
+        "DROP TABLE lock_lease CASCADE; ALTER TABLE copy.lock_lease SET SCHEMA public",
         "ALTER TABLE lock_lease DROP CONSTRAINT lock_lease_pkey; ALTER TABLE lock_lease RENAME TO retired; \
          ALTER TABLE copy.lock_lease SET SCHEMA public",
         &format!("DROP SCHEMA public CASCADE; ALTER SCHEMA copy RENAME TO public; {}", setup_sql("public")),

@@ -6,6 +6,7 @@ mod common;
 mod connecting;
 mod connections;
 mod data_loss;
+mod failover;
 mod fence;
 mod listeners;
 mod maintenance;

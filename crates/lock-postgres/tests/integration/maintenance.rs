@@ -123,7 +123,7 @@ async fn a_locker_follows_the_promoted_standby_of_a_running_primary() -> Result<
     let locks = PostgresLocker::connect(url, short_timeout()).await?;
     let guard = locks.lock(KEY).await?;
     standby.promote()?;
-    soon("a lock on the new primary", locks.lock("another")).await?.release().await?;
+    assert_paused(&locks, "has failed over").await;
     Ok(guard.release().await?)
 }
 
@@ -158,14 +158,24 @@ async fn read_only_mode_is_a_transient_error() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_that_skip_the_standby_cause_a_warning() -> Result<()> {
+async fn settings_that_can_lose_a_lock_are_rejected() -> Result<()> {
     let postgres = Postgres::start()?;
     set(&postgres, "synchronous_commit", "local").await?;
-    for standby in ["", "absent"] {
-        set(&postgres, "synchronous_standby_names", standby).await?;
-        connect(&postgres, long_ttl()).await?;
-        let warnings = log::warnings_containing(&postgres.address().to_string()).concat();
-        assert_eq!(warnings.contains("synchronous_commit is local"), !standby.is_empty(), "{warnings}");
-    }
+    connect(&postgres, long_ttl()).await?;
+    postgres.sql("ALTER TABLE lock_lease SET UNLOGGED")?;
+    assert_rejected(connect(&postgres, long_ttl()).await, ErrorKind::UnsafeConfig, "SET LOGGED");
+    postgres
+        .sql("ALTER TABLE lock_lease SET LOGGED; UPDATE lock_lease SET ttl = 0 WHERE name = '%server'")?;
+
+    let locks = connect(&postgres, Options::default().with_ttl(scaled(Duration::from_secs(4)))).await?;
+    set(&postgres, "synchronous_standby_names", "absent").await?;
+    let cause = "synchronous_commit is local";
+    assert_rejected(connect(&postgres, long_ttl()).await, ErrorKind::UnsafeConfig, cause);
+    let cycles = async {
+        loop {
+            locks.lock(KEY).await?.release().await?;
+        }
+    };
+    assert_rejected::<()>(soon("a running locker to notice", cycles).await, ErrorKind::UnsafeConfig, cause);
     Ok(())
 }

@@ -11,7 +11,7 @@ async fn assert_transient(pooler: &PgBouncer, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_election_outlasts_a_restart_of_the_server() -> Result<()> {
-    let postgres = Postgres::start()?;
+    let postgres = Postgres::durable()?;
     let pooler = PgBouncer::with_settings(&postgres, &["server_login_retry = 1", "query_wait_timeout = 1"])?;
     // `lock` gives up after one TTL, and then the election has to continue.
     let locks =

@@ -26,6 +26,8 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
     primary.kill()?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     standby.promote()?;
+    assert_paused(&locks, "has failed over").await;
+    standby.end_recovery_pause()?;
     ensure!(locks.try_lock(KEY).await?.is_none(), "the lock was replicated to the standby");
     other.verify().await?;
     other.release().await?;
@@ -36,7 +38,7 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acquire_fails_if_the_wait_for_the_standby_is_cancelled() -> Result<()> {
-    let postgres = Postgres::start()?;
+    let postgres = Postgres::durable()?;
     // The server reports the cancellation as a warning, which this would suppress.
     postgres.sql("ALTER ROLE postgres SET client_min_messages = error")?;
     let options = long_ttl().with_request_timeout(scaled(Duration::from_secs(60)));
@@ -52,7 +54,7 @@ async fn acquire_fails_if_the_wait_for_the_standby_is_cancelled() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grants_survive_crashes_with_synchronous_commit_off() -> Result<()> {
-    let postgres = Postgres::start()?;
+    let postgres = Postgres::durable()?;
     postgres.sql("ALTER ROLE postgres SET synchronous_commit = off")?;
     let locks = connect(&postgres, long_ttl()).await?;
     for number in 0..5 {

@@ -11,7 +11,7 @@ use x509_cert::der::{Decode, Encode};
 
 use crate::{
     common::*,
-    connecting::{Warnings, enable_tls, reconfigure},
+    connecting::{NOT_LOOPBACK, Warnings, enable_tls, reconfigure},
 };
 
 const TLS_ONLY: &str = "hostssl all ann 127.0.0.1/32 scram-sha-256";
@@ -79,9 +79,10 @@ async fn the_installed_crypto_provider_is_used() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
-async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
+async fn each_mode_verifies_what_it_should() -> Result<()> {
     let setup = Setup::new()?;
     setup.assert_fails("sslmode=require", ErrorKind::Unavailable, "does not support TLS").await;
+    setup.assert_fails("sslrootcert=./ca.crt", ErrorKind::Unavailable, "does not support TLS").await;
 
     setup.certify("db.invalid", TLS_ONLY)?;
     for query in [
@@ -137,19 +138,20 @@ async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
-async fn falling_back_to_plaintext_logs_a_warning() -> Result<()> {
+async fn only_loopback_without_a_ca_falls_back_to_plaintext() -> Result<()> {
     let setup = Setup::new()?;
     let warnings = Warnings::about(&setup.postgres);
     setup.certify("127.0.0.1", EITHER)?;
-    ensure!(setup.is_encrypted("").await? && setup.is_encrypted("sslrootcert=./missing.crt").await?);
-    assert_eq!((warnings.count("missing.crt"), warnings.count("unencrypted")), (1, 0));
-
-    ensure!(!setup.is_encrypted("sslrootcert=./other.crt").await?);
-    assert_eq!(warnings.count("unencrypted"), 1);
-    let bound = "sslrootcert=./other.crt&channel_binding=require";
-    setup.assert_fails(bound, ErrorKind::Unavailable, "UnknownIssuer").await;
+    ensure!(setup.is_encrypted("").await?);
+    for mode in ["", "sslmode=allow&", "sslmode=prefer&"] {
+        setup
+            .assert_fails(&format!("{mode}sslrootcert=./missing.crt"), ErrorKind::InvalidInput, "missing.crt")
+            .await;
+        setup
+            .assert_fails(&format!("{mode}sslrootcert=./other.crt"), ErrorKind::Unavailable, "UnknownIssuer")
+            .await;
+    }
     setup.assert_fails("password=wrong", ErrorKind::Auth, "password authentication failed").await;
-    assert_eq!(warnings.count("unencrypted"), 1);
 
     // LDAP reports a failure like PAM on RDS. A retry without TLS would expose the token.
     let ldap = Proxy::start(setup.postgres.address())?;
@@ -157,20 +159,20 @@ async fn falling_back_to_plaintext_logs_a_warning() -> Result<()> {
     let method = format!("ldap ldapserver=127.0.0.1 ldapport={} ldapprefix=cn", ldap.port());
     reconfigure(&setup.postgres, &format!("host all ann 127.0.0.1/32 {method}"))?;
     setup.assert_fails("", ErrorKind::Auth, "token was rejected").await;
-    assert_eq!(warnings.count("unencrypted"), 1);
 
     let rules = format!("hostssl all ann 127.0.0.1/32 password\nhost all ann 127.0.0.1/32 {method}");
     reconfigure(&setup.postgres, &rules)?;
     // The server only checks this after it has accepted the password.
     setup.postgres.sql("ALTER ROLE ann NOLOGIN")?;
     ensure!(setup.connect("").await.is_err());
-    assert_eq!(warnings.count("unencrypted"), 1);
     setup.postgres.sql("ALTER ROLE ann LOGIN")?;
     ensure!(setup.is_encrypted("sslmode=allow").await?);
 
     reconfigure(&setup.postgres, "hostnossl all ann 127.0.0.1/32 scram-sha-256")?;
+    setup.assert_fails(NOT_LOOPBACK, ErrorKind::Auth, "pg_hba.conf").await;
+    assert_eq!(warnings.count("unencrypted"), 0);
     ensure!(!setup.is_encrypted("").await?);
-    assert_eq!(warnings.count("unencrypted"), 2);
+    assert_eq!(warnings.count("unencrypted"), 1);
     Ok(())
 }
 

@@ -100,9 +100,11 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
         postgres.sql("SELECT pg_logical_emit_message(true, '', '')")?;
         postgres.restart()?;
         if data == Data::Erased {
-            postgres.sql("DROP TABLE lock_lease")?;
+            postgres.sql("DROP TABLE lock_lease CASCADE")?;
         }
-        Ok(())
+        // The server doesn't flush its commits, so the next client starts a pause of a minute in either case.
+        PostgresLocker::connect(&self.url, Options::default()).await?;
+        postgres.end_recovery_pause()
     }
 }
 

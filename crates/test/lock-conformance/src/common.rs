@@ -148,6 +148,16 @@ pub fn assert_rejected<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, expect
     error
 }
 
+/// Asserts that `locks` grants nothing until it reports a recovery pause with this `cause`, and returns that error.
+pub async fn assert_paused<B: WaitingBackend>(locks: &Locker<B>, cause: &str) -> Error {
+    let paused = eventually("a recovery pause", HANG_TIMEOUT.get(), || async {
+        let attempt = locks.lock_timeout("paused", Duration::from_millis(100)).await;
+        let error = attempt.expect_err("the server must not grant a lock");
+        if error.is_recovery_pause() { Ok(error) } else { Err(error) }
+    });
+    assert_rejected::<()>(Err(paused.await), ErrorKind::Unavailable, cause)
+}
+
 /// Runs `work` with the servers paused during its first poll, so that it issues all of its initial requests before any
 /// response arrives.
 pub async fn run_concurrently<T>(

@@ -40,9 +40,9 @@ mod steps;
 
 pub use any::AnyFixture;
 pub use common::{
-    HANG_TIMEOUT, Waiter, acquire_and_evict, assert_handoff, assert_held_for, assert_rejected, becomes,
-    do_run, eventually, hold_many, options_with_ttl, run_concurrently, served, soon, test_subprocess, wait,
-    within,
+    HANG_TIMEOUT, Waiter, acquire_and_evict, assert_handoff, assert_held_for, assert_paused, assert_rejected,
+    becomes, do_run, eventually, hold_many, options_with_ttl, run_concurrently, served, soon,
+    test_subprocess, wait, within,
 };
 pub use faulty::{Fault, Faults, FaultyStore, Operation};
 pub use fixture::{Data, Fixture};

@@ -121,7 +121,7 @@ async fn upgrade_redlock(servers: &[Server], url: &str) -> Result<()> {
     Ok(())
 }
 
-/// A role that doesn't own the functions can use them if they are current, and otherwise gets the command to run.
+/// A role that doesn't own the functions can use those of the last release, and otherwise gets the command to run.
 async fn check_restricted_role(fixture: &Fixture, postgres: &Postgres) -> Result<()> {
     const RESET: &str = "DROP SCHEMA public CASCADE; CREATE SCHEMA public;";
     const VERSION: &str = "SELECT ttl FROM lock_lease WHERE name = ''";
@@ -129,14 +129,14 @@ async fn check_restricted_role(fixture: &Fixture, postgres: &Postgres) -> Result
         "SELECT pg_get_functiondef(oid) FROM pg_proc WHERE proname LIKE 'lock\\_%' ORDER BY 1";
     let setup = lock_postgres::setup_sql("public");
     postgres.sql(&format!("{RESET} {setup}"))?;
-    let (version, functions) = (postgres.sql(VERSION)?, postgres.sql(FUNCTIONS)?);
+    let functions = postgres.sql(FUNCTIONS)?;
     postgres.sql(&format!("{RESET} {}", fixture.servers[0]["sql"]))?;
     postgres.sql("CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA public TO app")?;
     postgres.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON lock_lease TO app")?;
     let url = postgres.url().replace("postgres@", "app@");
-    if postgres.sql(VERSION)? != version {
+    if postgres.sql(VERSION)?.parse::<u32>()? < 9 {
         let error = connect(&url).await.err().context("outdated functions were accepted")?;
-        ensure!(error.kind() == ErrorKind::Auth, error);
+        ensure!(error.kind() == ErrorKind::UnsafeConfig, error);
         ensure!(error.to_string().contains("`lockctl sql --schema public`"), error);
         postgres.sql(&setup)?;
         ensure!(

@@ -155,7 +155,7 @@ impl Server {
             }
             Self::Mysql(mysql) => {
                 let mut sql = String::new();
-                for table in mysql.sql("SHOW TABLES")?.lines() {
+                for table in ["lock_fence", "lock_lease"] {
                     let create = mysql.sql(&format!("SHOW CREATE TABLE {table}"))?.replace("\\n", "\n");
                     sql += &format!("{};\n", create.trim_start_matches(table).trim());
                     let columns = mysql.sql(&format!("SHOW COLUMNS FROM {table}"))?;

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use tempfile::TempDir;
 
 use crate::{
     Cluster, Kind, Scaled, Server, eventually,
@@ -61,6 +62,8 @@ const SETTINGS: &str = "--bind-address=127.0.0.1 --socket=socket --loose-mysqlx=
 pub struct Mysql {
     server: ServerProcess,
     port: u16,
+    /// What a Galera node needs to join its cluster again after a restart.
+    transfer_scripts: Option<TempDir>,
 }
 
 impl_server!(Mysql);
@@ -109,7 +112,8 @@ impl Mysql {
             arguments.push(format!("--init-file={}", init.display()));
             let env = ["env"].iter().chain(environment).map(OsString::from);
             let command_line: Vec<_> = env.chain(programs.server.command_line(&arguments)).collect();
-            let mysql = Self { server: ServerProcess::new(directory, &command_line)?, port };
+            let mysql =
+                Self { server: ServerProcess::new(directory, &command_line)?, port, transfer_scripts: None };
             mysql.restart().map(|()| mysql)
         })
     }
@@ -141,6 +145,16 @@ impl Mysql {
             Ok(())
         })?;
         Ok([primary, replica])
+    }
+
+    /// Waits until a client has started a recovery pause, and ends it as an operator would.
+    pub fn end_recovery_pause(&self) -> Result<()> {
+        let end = "UPDATE lock_lease SET released = 1 WHERE id = UNHEX(SHA2('%server', 256)) AND released > 1; \
+                   SELECT ROW_COUNT()";
+        eventually("a recovery pause", TIMEOUT.get(), || {
+            ensure!(self.sql(end)? == "1", "there is none");
+            Ok(())
+        })
     }
 
     /// Returns the URL for a client.

@@ -42,13 +42,19 @@ impl PgBouncer {
 
     /// Like [`start`](Self::start), with further lines for `pgbouncer.ini`, such as `auth_type = scram-sha-256`.
     pub fn with_settings(postgres: &Postgres, settings: &[&str]) -> Result<PgBouncer> {
+        Self::at(postgres.port(), "", settings)
+    }
+
+    /// Like [`with_settings`](Self::with_settings), for the server on `server_port` with further connection
+    /// `parameters`.
+    pub fn at(server_port: u16, parameters: &str, settings: &[&str]) -> Result<PgBouncer> {
         let program = programs::find(&PGBOUNCER)?;
         ports::retry_on_conflict(|| {
             let directory = process::directory("pgbouncer")?;
             programs::grant_access(directory.path())?;
             let port = ports::free()?;
             let file = directory.path().join("pgbouncer.ini");
-            fs::write(&file, configuration(postgres.port(), port) + &settings.join("\n"))?;
+            fs::write(&file, configuration(server_port, parameters, port) + &settings.join("\n"))?;
             let argv = programs::command_line(&program, &[OsString::from(file)]);
             let bouncer = PgBouncer { server: ServerProcess::new(directory, &argv)?, port };
             bouncer.restart()?;
@@ -74,10 +80,10 @@ impl PgBouncer {
 }
 
 /// Returns the configuration file. PgBouncer looks up users on the server, which trusts all of them.
-fn configuration(server: u16, port: u16) -> String {
+fn configuration(server: u16, parameters: &str, port: u16) -> String {
     format!(
         "[databases]
-* = host=127.0.0.1 port={server} auth_user=postgres
+* = host=127.0.0.1 port={server} auth_user=postgres {parameters}
 
 [pgbouncer]
 listen_addr = 127.0.0.1

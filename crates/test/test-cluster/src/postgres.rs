@@ -39,6 +39,7 @@ pub const POOLER: Need = Need {
 };
 
 const STOP_TIMEOUT: Scaled = Scaled::from_secs(10);
+const PAUSE_TIMEOUT: Scaled = Scaled::from_secs(30);
 
 /// The data is temporary, so `fsync` is off. The queries are short, so JIT compilation is off too.
 const SETTINGS: [&str; 5] =
@@ -103,14 +104,17 @@ impl Postgres {
         Postgres::start_on(&[], |programs, data| programs.init(data))
     }
 
-    /// Starts a server for benchmarks, which syncs commits to disk and accepts 500 connections.
+    /// Starts a server that syncs commits to disk, so that its restart causes no recovery pause. It accepts 500
+    /// connections, for benchmarks.
     pub fn durable() -> Result<Postgres> {
         Postgres::start_on(&["fsync=on", "max_connections=500"], |programs, data| programs.init(data))
     }
 
     /// Starts a standby of this server. It contains everything committed so far, and serves read-only queries.
     pub fn standby(&self) -> Result<Postgres> {
-        Postgres::start_on(&[], |programs, data| {
+        // A standby needs at least as many connections as its primary.
+        let connections = format!("max_connections={}", self.sql("SHOW max_connections")?);
+        Postgres::start_on(&[&connections], |programs, data| {
             let flags = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--dbname"];
             let mut arguments = vec![OsString::from("--pgdata"), data.into()];
             arguments.extend(flags.map(OsString::from).into_iter().chain([self.url().into()]));
@@ -123,6 +127,15 @@ impl Postgres {
         let promoted = self.sql("SELECT pg_promote()")?;
         ensure!(promoted == "t", "the standby did not become a primary; its log:\n{}", self.log());
         Ok(())
+    }
+
+    /// Waits until a client has started a recovery pause on the table in `public`, and ends it as an operator would.
+    pub fn end_recovery_pause(&self) -> Result<()> {
+        let end = "UPDATE lock_lease SET until = now() WHERE name = '%server' AND until > now() RETURNING 1";
+        eventually("a recovery pause", PAUSE_TIMEOUT.get(), || {
+            ensure!(self.sql(end)? == "1", "there is none");
+            Ok(())
+        })
     }
 
     /// Returns the URL for a client.

@@ -70,8 +70,8 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Expects that `agent` acquires `lock` on Redis when the recovery pause is over, and then releases it. The pause
-    /// lasts for one TTL plus `extra`.
+    /// Expects that `agent` acquires `lock` when the recovery pause is over, and then releases it. The pause lasts for
+    /// one TTL plus at most `extra`.
     pub(crate) fn expect_grant_after_pause(&self, agent: &Agent, lock: &str, extra: Duration) -> Result<()> {
         let timeout = self.recovery_timeout() + extra;
         let mode = AcquireMode::For(timeout.as_millis() as u64);

@@ -123,8 +123,7 @@ impl Servers {
                 Box::new(ZooKeeper::builder().proxied().config("forceSync", "yes").start_cluster(3)?)
             }
             (Backend::Zk, _) => Box::new(ZooKeeperCluster::start(members)?),
-            (Backend::Postgres, ServerSetup::Restricted) => Box::new(Postgres::durable()?),
-            (Backend::Postgres, _) => Box::new(Postgres::start()?),
+            (Backend::Postgres, _) => Box::new(Postgres::durable()?),
             (Backend::Mysql, _) => Box::new(Mysql::start()?),
         };
         Ok(Self { kind, cluster, shims })

@@ -101,6 +101,7 @@ fn switchover(lab: &Lab<'_>) -> Result<()> {
         process::signal(pid, Signal::INT)?;
         wait_until("the fast shutdown", || Ok(!process::is_running(pid)))?;
         new.promote()?;
+        new.end_recovery_pause()?;
         Ok(format!("{} was promoted", new.address()))
     })
 }
@@ -113,6 +114,7 @@ fn mysql_switchover(lab: &Lab<'_>) -> Result<()> {
         mysql::catch_up(&old, &new)?;
         mysql::promote(&new)?;
         balancer.retarget(new.address());
+        new.end_recovery_pause()?;
         Ok(format!("{} was promoted", new.address()))
     })
 }

@@ -13,7 +13,7 @@ use test_cluster::{
 
 use super::{
     ETCD_ZK, Etcd, Expected, FaultSpec, Mysql as OnMysql, Postgres as OnPostgres, REDIS, REDIS_TERM, REDLOCK,
-    REMOTE, Redlock, SETNX, Setnx, Zk,
+    REMOTE, Redlock, SETNX, SQL_PAUSE, Setnx, Zk,
 };
 use crate::{
     agent::{Command, WritePause},
@@ -29,11 +29,6 @@ const CLUSTER_DATA_LOSS: Expected = Expected::Limitation(
     "a cluster that lost all its data is a new cluster: its tokens start over, and its locks are free",
 );
 
-const REPLICATION_LAG: Expected = Expected::Limitation(
-    EXCLUSION,
-    "replication is asynchronous: the promoted replica may be missing the lock and the writes that it fenced",
-);
-
 const DELETED: &str =
     "a lock that an operator deletes is granted again immediately, before the holder's next renewal";
 
@@ -47,13 +42,9 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         .server_setup(ServerSetup::Isolable)
         .quick(ETCD_ZK),
     FaultSpec::new(31, "memory full", REDIS, memory_full).quick(&[Setnx]),
-    FaultSpec::custom(33, "failover to a replica that lags", SETNX, failover)
+    FaultSpec::custom(33, "failover to a replica that lags", &[Setnx, OnPostgres, OnMysql], failover)
         .server_setup(ServerSetup::Custom)
         .quick(SETNX),
-    FaultSpec::custom(33, "failover to a replica that lags", &[OnPostgres, OnMysql], failover)
-        .server_setup(ServerSetup::Custom)
-        .allow_overlap()
-        .limitations(&[(OnPostgres, REPLICATION_LAG), (OnMysql, REPLICATION_LAG)]),
     FaultSpec::new(38, "lock deleted by an operator", &[Setnx, Redlock, OnMysql], lock_deleted)
         .allow_overlap()
         .quick(&[Redlock])
@@ -128,8 +119,14 @@ fn servers_lose_data(lab: &Lab<'_>, _: &Load) -> Result<()> {
         lab.servers.empty()?;
     }
     fault.fired(format!("process {:?} serves without data", lab.servers.at(0).pid()));
+    let Some(server) = lab.servers.downcast::<Mysql>() else {
+        fault.end();
+        return expect_loss_detected(lab, &holder, LOCK);
+    };
+    expect_loss_detected(lab, &holder, LOCK)?;
+    server.end_recovery_pause()?;
     fault.end();
-    expect_loss_detected(lab, &holder, LOCK)
+    Ok(())
 }
 
 /// All servers restart without data, or with a snapshot from before the acquire. On Redlock, the largest minority does
@@ -377,11 +374,11 @@ fn fail_over_to_replica<S: Server>(
         agent.reset();
     }
     fault.fired(format!("{} is the primary now", replica.address()));
-    if lab.backend == Setnx {
-        lab.expect_grant_after_pause(&contender, lock, REDIS_TERM)?;
-    } else {
-        contender.try_and_release(lock)?;
-    }
+    lab.expect_grant_after_pause(
+        &contender,
+        lock,
+        if lab.backend == Setnx { REDIS_TERM } else { SQL_PAUSE },
+    )?;
     fault.end();
     lab.expect_lost(&holder, lock);
     lab.release_lost(&holder, lock)?;

@@ -48,24 +48,17 @@ impl Loader {
     /// Blocks while it reads the files.
     pub(super) fn load(&self) -> Result<ClientConfig, BadTlsSetup> {
         let provider = crypto_providers!().choose().map_err(|error| BadTlsSetup(error.to_string()))?;
-        let trust = self.trust();
-        let identity = self.identity(&provider);
-        let Some(error) = trust.as_ref().err().or(identity.as_ref().err()) else {
-            let config: ClientConfig = self.config(provider, trust?, identity?)?;
-            *self.last_good.lock() = Some(config.clone());
-            return Ok(config);
-        };
-        let last_good: Option<ClientConfig> = self.last_good.lock().clone();
-        if let Some(config) = last_good {
-            warn_once(&self.server, &format!("{error}; using the certificates that were loaded earlier"));
-            return Ok(config);
+        let files = self.trust().and_then(|trust| Ok((trust, self.identity(&provider)?)));
+        match files {
+            Ok((trust, identity)) => {
+                Ok(self.last_good.lock().insert(self.config(provider, trust, identity)?).clone())
+            }
+            Err(error) => {
+                let Some(config) = self.last_good.lock().clone() else { return Err(error) };
+                warn_once(&self.server, &format!("{error}; using the certificates that were loaded earlier"));
+                Ok(config)
+            }
         }
-        if self.settings.mode >= Mode::Require {
-            return Err(BadTlsSetup(error.to_string()));
-        }
-        // The alternative in these modes is plaintext, which is worse than TLS without the file.
-        warn_once(&self.server, &format!("{error}; connecting without it"));
-        self.config(provider, trust.unwrap_or(None), identity.unwrap_or(None))
     }
 
     fn config(
@@ -115,8 +108,14 @@ impl Loader {
         if file.is_none() && settings.mode < Mode::VerifyCa {
             return Ok(None);
         }
-        if self.default_file("root.crl").is_some() {
-            warn_once(&self.server, "~/.postgresql/root.crl is ignored: revocation lists are not supported");
+        if let Some(list) =
+            settings.directory.as_ref().map(|home| home.join("root.crl")).filter(|list| list.exists())
+        {
+            return Err(bad_file(
+                "sslcrl",
+                &list,
+                "revocation lists are not supported; move it to connect without it",
+            ));
         }
         let certificates: Vec<CertificateDer<'static>> =
             file.map(|file| read_certificates("sslrootcert", &file)).transpose()?.unwrap_or_default();

@@ -30,7 +30,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub(super) struct Tls {
     #[cfg(feature = "tls-no-provider")]
     loader: certificates::Loader,
-    /// Whether a server has offered TLS to a build that doesn't support it. Later attempts don't request TLS.
+    /// Whether a server has offered TLS to a build that doesn't support it. Later attempts on loopback don't
+    /// request it.
     is_declined: AtomicBool,
 }
 

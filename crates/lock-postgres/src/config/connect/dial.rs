@@ -1,12 +1,14 @@
-//! Tries the hosts of a connection string in turn, each with its own timeout.
+//! Finds the primary among the hosts of a connection string, each of which has its own timeout.
 
 use std::{
+    cmp::Reverse,
     io,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_core::{__private::Progress, Credential, Result, backend::on_timeout_restart};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -29,6 +31,18 @@ use super::{
 
 /// The server starts a process for every connection, so a shorter timeout would fail under load.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the other hosts have at least to report a later timeline, once one primary has responded.
+const COMPARISON_TIME: Duration = Duration::from_secs(1);
+
+/// Which hosts an attempt asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Search {
+    /// The others are only asked if the host that worked last is no longer a primary, so that they don't delay
+    /// renewals.
+    LastHostFirst,
+    AllHosts,
+}
 
 pub(crate) struct Dialer {
     pub(crate) settings: Settings,
@@ -55,6 +69,7 @@ impl Dialer {
     /// See [`Target::connect`](crate::Target::connect).
     pub(crate) async fn connect(
         &self,
+        search: Search,
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
@@ -64,13 +79,13 @@ impl Dialer {
             warn_once(&server, warning);
         }
         let Some(provider) = &self.settings.provider else {
-            let session = self.try_hosts(&self.settings.config, request_timeout, progress).await?;
+            let session = self.try_hosts(&self.settings.config, search, request_timeout, progress).await?;
             return Ok((session.start(on_message), None));
         };
         let start = time::Instant::now();
         let mut login = Box::pin(provider.log_in(request_timeout, |credential| async move {
             let config = self.settings.config_for(&credential)?;
-            Ok((self.try_hosts(&config, request_timeout, progress).await?, credential))
+            Ok((self.try_hosts(&config, search, request_timeout, progress).await?, credential))
         }));
         // The requests that wait for this connection shouldn't count the provider's delay against the server.
         let login = on_timeout_restart(login.as_mut(), || progress.report(start)).await;
@@ -93,34 +108,64 @@ impl Dialer {
     async fn try_hosts(
         &self,
         config: &Config,
+        search: Search,
         request_timeout: Duration,
         progress: &Progress,
     ) -> Result<Session> {
         let default_timeout = request_timeout.max(MIN_TIMEOUT);
         let total_timeout = config.get_connect_timeout().map(|set| MIN_TIMEOUT.max(*set));
         let timeout = total_timeout.unwrap_or(default_timeout);
-        let mut failures: Vec<(String, Failure)> = Vec::new();
-        let mut best: Option<(usize, Session)> = None;
-        for index in self.order() {
-            let endpoint: &Endpoint = &self.settings.endpoints[index];
-            let attempt = progress.exchange(
-                timeout,
-                Box::pin(self.try_host(config.clone(), endpoint, timeout, default_timeout)),
-            );
+        let is_known =
+            search == Search::LastHostFirst && matches!(*self.preference.lock(), Some(Preference::First(_)));
+        let order: Vec<usize> = match search {
+            Search::LastHostFirst => self.order(),
+            // If two primaries have the same timeline, all clients must agree on one of them.
+            Search::AllHosts => (0..self.settings.endpoints.len()).collect(),
+        };
+        let attempt = async |index: usize| {
+            let host =
+                self.try_host(config.clone(), &self.settings.endpoints[index], timeout, default_timeout);
+            let attempt = progress.exchange(timeout, Box::pin(host));
             let attempt = time::timeout(total_timeout.unwrap_or(Duration::MAX), attempt).await;
-            match attempt.ok().flatten().unwrap_or(Err(Failure::Timeout(timeout))) {
-                Ok((session, Role::Primary)) => {
-                    best = Some((index, session));
-                    break;
+            (index, attempt.ok().flatten().unwrap_or(Err(Failure::Timeout(timeout))))
+        };
+        let mut failures: Vec<(usize, Failure)> = Vec::new();
+        let mut found: Vec<(usize, Session, Role)> = Vec::new();
+        let mut deadline: Option<time::Instant> = None;
+        let (first, others) = order.split_at(usize::from(is_known));
+        for hosts in [first, others] {
+            let start = time::Instant::now();
+            let mut attempts: FuturesUnordered<_> = hosts.iter().copied().map(attempt).collect();
+            while let Some((index, result)) = match deadline {
+                Some(deadline) => time::timeout_at(deadline, attempts.next()).await.unwrap_or(None),
+                None => attempts.next().await,
+            } {
+                match result {
+                    Ok((session, role)) => {
+                        // A read-only primary is enough for a read-only role, but it may also have been retired.
+                        if role != Role::ReadOnlyPrimary {
+                            deadline
+                                .get_or_insert(time::Instant::now() + start.elapsed().max(COMPARISON_TIME));
+                        }
+                        found.push((index, session, role));
+                    }
+                    Err(failure) => failures.push((index, failure)),
                 }
-                // This is enough for a read-only role. But a server that was retired by making it read-only looks the
-                // same, so the remaining hosts are tried too.
-                Ok((session, _)) => best = best.or(Some((index, session))),
-                Err(failure) => failures.push((endpoint.to_string(), failure)),
+            }
+            if deadline.is_some() {
+                break;
             }
         }
-        let (index, session) =
-            best.ok_or_else(|| errors::connect_error(failures, &self.settings.server()))?;
+        let position = |index: &usize| order.iter().position(|other| other == index);
+        found.sort_by_key(|(index, _, role)| (role.clone(), Reverse(position(index))));
+        let Some((index, session, _)) = found.pop() else {
+            failures.sort_by_key(|(index, _)| position(index));
+            let named = failures
+                .into_iter()
+                .map(|(index, failure)| (self.settings.endpoints[index].to_string(), failure));
+            return Err(errors::connect_error(named.collect(), &self.settings.server()));
+        };
+        found.into_iter().for_each(|(_, other, _)| other.close());
         *self.preference.lock() = Some(Preference::First(index));
         Ok(session)
     }
@@ -189,7 +234,7 @@ impl Dialer {
             let share = share.max(timeout / addresses.len() as u32);
             let mut config = config.clone();
             config.host(name).hostaddr(*address).connect_timeout(share);
-            match async { self.check_role(self.negotiate(&config, endpoint).await?).await }.await {
+            match async { self.check_role(self.negotiate(&config, endpoint, *address).await?).await }.await {
                 Ok(connected) => return Ok(connected),
                 Err(next) if index == 0 || next.rank() <= failure.rank() => failure = next,
                 Err(_) => {}
@@ -201,16 +246,24 @@ impl Dialer {
     /// Rejects a standby if there are other hosts to try. A single host is not checked.
     async fn check_role(&self, mut session: Session) -> Result<(Session, Role), Failure> {
         if self.settings.endpoints.len() == 1 {
-            return Ok((session, Role::Primary));
+            return Ok((session, Role::Primary { timeline: None }));
         }
         match session.role().await.map_err(Failure::Client)? {
-            Role::Standby => Err(Failure::Standby),
+            Role::Standby => {
+                session.close();
+                Err(Failure::Standby)
+            }
             role => Ok((session, role)),
         }
     }
 
     /// Connects to one IP address with TLS, without it, or both in turn, depending on `sslmode`.
-    async fn negotiate(&self, config: &Config, endpoint: &Endpoint) -> Result<Session, Failure> {
+    async fn negotiate(
+        &self,
+        config: &Config,
+        endpoint: &Endpoint,
+        address: IpAddr,
+    ) -> Result<Session, Failure> {
         let mode: Mode = self.settings.tls.mode;
         let needs_binding = config.get_channel_binding() == ChannelBinding::Require;
         if mode >= Mode::Require || needs_binding && mode != Mode::Disable {
@@ -219,11 +272,17 @@ impl Dialer {
             }
             return self.open(config, SslMode::Require).await.0;
         }
-        let starts_with_tls = mode == Mode::Prefer && !self.tls.is_declined();
+        // On a network, anyone who can disturb the handshake could otherwise read the password.
+        let may_fall_back = address.is_loopback();
+        let starts_with_tls = mode == Mode::Prefer && !(may_fall_back && self.tls.is_declined());
         let (first, was_offered) =
             match self.open(config, if starts_with_tls { SslMode::Prefer } else { SslMode::Disable }).await {
                 (Ok(session), _) => return Ok(session),
                 (Err(failure), _) if failure.is_bad_tls_setup() => return Err(failure),
+                (Err(_), true) if !may_fall_back && !cfg!(feature = "tls-no-provider") => {
+                    return Err(Failure::TlsNotBuilt);
+                }
+                (Err(failure), true) if !may_fall_back => return Err(failure),
                 (Err(failure), was_offered) => (failure, was_offered),
             };
         let retry: SslMode = if was_offered && (first.is_tls() || first.is_rejection()) {

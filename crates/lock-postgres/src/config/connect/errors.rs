@@ -132,7 +132,7 @@ fn is_external_auth_failure(response: &DbError) -> bool {
 
 fn tls_not_built() -> (ErrorKind, String) {
     let message = "the connection requires TLS, but this program was built without it; enable the `tls` feature \
-                         of lock-postgres, lock-any or lockctl";
+                   of lock-postgres, lock-any or lockctl, or set sslmode=disable to connect without encryption";
     (ErrorKind::InvalidInput, message.to_owned())
 }
 
@@ -221,7 +221,7 @@ fn describe_tls(error: &tokio_postgres::Error) -> (ErrorKind, String) {
         return (ErrorKind::InvalidInput, cause);
     }
     let advice = if cause.contains("does not support TLS") {
-        "enable `ssl` on the server, or don't require TLS with `sslmode` or `channel_binding`"
+        "enable `ssl` on the server, or don't require TLS with `sslmode`, `sslrootcert` or `channel_binding`"
     } else if cause.contains("not valid for name") || cause.contains("NotValidForName") {
         "connect to a host name that the certificate lists, or use sslmode=verify-ca with `sslrootcert`"
     } else if cause.contains("UnsupportedCertVersion") {

@@ -12,6 +12,7 @@ mod errors;
 mod hosts;
 mod parameters;
 mod passfile;
+mod process_id;
 mod session;
 mod settings;
 mod syntax;
@@ -23,6 +24,11 @@ mod verifier;
 mod warnings;
 
 pub(crate) use self::{
-    dial::Dialer, environment::Environment, errors::invalid, settings::Settings, syntax::AmbiguousAt,
+    dial::{Dialer, Search},
+    environment::Environment,
+    errors::invalid,
+    process_id::announced_process_id,
+    settings::Settings,
+    syntax::AmbiguousAt,
     warnings::warn_once,
 };

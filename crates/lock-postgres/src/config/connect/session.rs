@@ -1,18 +1,26 @@
 //! An open connection that has not been handed to the caller yet.
 
-use std::{future::poll_fn, pin::pin, task::Poll};
+use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
-use tokio::task::AbortHandle;
-use tokio_postgres::{AsyncMessage, Client, Connection, Error, SimpleQueryMessage, Socket};
+use tokio::{task::AbortHandle, time};
+use tokio_postgres::{AsyncMessage, Client, Connection, Error, SimpleQueryMessage, SimpleQueryRow, Socket};
 
 use super::connector::Stream;
+use crate::protocol::lineage::Lineage;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How long a session that isn't needed has to log out.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The role of a host, from the least to the most preferred.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
-    Primary,
+    Standby,
     /// A primary on which this user's transactions are read-only by default.
     ReadOnlyPrimary,
-    Standby,
+    /// A former primary that has started again has an earlier timeline than the current one.
+    Primary {
+        timeline: Option<String>,
+    },
 }
 
 /// No task drives the connection yet, so dropping a session closes its socket even if the server hangs.
@@ -31,7 +39,23 @@ impl Session {
     pub(super) async fn role(&mut self) -> Result<Role, Error> {
         const QUERY: &str =
             "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only')";
-        let mut query = pin!(self.client.simple_query(QUERY));
+        let Some(row) = self.query_row(QUERY).await? else { return Ok(Role::Standby) };
+        match (row.try_get(0)?, row.try_get(1)?) {
+            (Some("f"), Some("off")) => {}
+            (Some("f"), _) => return Ok(Role::ReadOnlyPrimary),
+            _ => return Ok(Role::Standby),
+        }
+        let timeline: Option<String> = match self.query_row(&Lineage::query()).await {
+            Ok(row) => row.and_then(|row| Some(Lineage::split(row.get(0)?)?.1.to_owned())),
+            // The server hides its lineage.
+            Err(error) if error.as_db_error().is_some() => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Role::Primary { timeline })
+    }
+
+    async fn query_row(&mut self, sql: &str) -> Result<Option<SimpleQueryRow>, Error> {
+        let mut query = pin!(self.client.simple_query(sql));
         let response: Vec<SimpleQueryMessage> = poll_fn(|context| {
             if let Poll::Ready(response) = query.as_mut().poll(context) {
                 return Poll::Ready(response);
@@ -42,16 +66,15 @@ impl Session {
             Poll::Pending
         })
         .await?;
-        for message in &response {
-            if let SimpleQueryMessage::Row(row) = message {
-                return Ok(match (row.try_get(0)?, row.try_get(1)?) {
-                    (Some("f"), Some("off")) => Role::Primary,
-                    (Some("f"), _) => Role::ReadOnlyPrimary,
-                    _ => Role::Standby,
-                });
-            }
-        }
-        Ok(Role::Standby)
+        Ok(response.into_iter().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        }))
+    }
+
+    /// Logs out in the background, so that the server logs no error.
+    pub(super) fn close(self) {
+        tokio::spawn(time::timeout(CLOSE_TIMEOUT, self.connection));
     }
 
     /// Spawns the task that drives the connection until the client is dropped or the connection fails.

@@ -52,10 +52,13 @@ pub(super) struct TlsSettings {
 impl TlsSettings {
     pub(super) fn new(parameters: &Parameters, home: Option<&Path>) -> Result<Self> {
         let system_roots_only: bool = parameters.get("sslrootcert") == Some("system");
-        let mode: Mode = mode(parameters)?.unwrap_or(match system_roots_only {
-            true => Mode::VerifyFull,
-            false => Mode::Prefer,
-        });
+        let root_file: Option<PathBuf> = file(parameters, "sslrootcert").filter(|_| !system_roots_only);
+        let mode: Mode = match mode(parameters)? {
+            None if system_roots_only => Mode::VerifyFull,
+            // An attacker who can avoid TLS wouldn't need a certificate from the user's CA.
+            None | Some(Mode::Allow | Mode::Prefer) if root_file.is_some() => Mode::VerifyCa,
+            mode => mode.unwrap_or_default(),
+        };
         if system_roots_only && mode != Mode::VerifyFull {
             return Err(parameters.invalid("sslmode", "verify-full when `sslrootcert` is `system`"));
         }
@@ -75,7 +78,7 @@ impl TlsSettings {
         parameters.choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
         Ok(Self {
             mode,
-            root_file: file(parameters, "sslrootcert").filter(|_| !system_roots_only),
+            root_file,
             system_roots_only,
             certificate_file: file(parameters, "sslcert"),
             key_file: file(parameters, "sslkey"),

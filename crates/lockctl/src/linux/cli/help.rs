@@ -30,9 +30,11 @@ taken over. --no-wait therefore waits that long if the holder has stopped renewi
 is not extended for this, so choose a limit that is longer than the TTL.
 
 A Redis server that is new, has restarted or has failed over grants no locks for about one TTL.
-lockctl reports this recovery pause and waits, even with --no-wait. If --wait expires first, the exit
-code is 69. With the default TTL on Redis, a job survives a stall of 6 to 7 seconds. For long jobs,
-pass --ttl 60s on every machine that uses the key.
+PostgreSQL and MySQL grant none for a minute after a failover or a restore. lockctl reports this
+recovery pause and waits, even with --no-wait. If --wait expires first, the exit code is 69.
+
+With the default TTL on Redis, a job survives a stall of 6 to 7 seconds. For long jobs, pass
+--ttl 60s on every machine that uses the key.
 
 TIME is a duration, such as 500ms, 30s, 5m, 1h30m or 1d. A number without a unit means seconds.
 

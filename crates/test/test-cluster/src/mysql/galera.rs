@@ -29,7 +29,7 @@ for word; do [ "$last" = --gtid ] && gtid=$word; last=$word; done
 if [ "$gtid" ]; then echo continue; echo "$gtid 0" >"$0.gtid"; echo "done $gtid"; exit; fi
 echo ready 127.0.0.1
 while [ -e "$0" ] && [ ! -s "$0.gtid" ]; do sleep 0.1; done
-cat "$0.gtid""#;
+cat "$0.gtid"; rm "$0.gtid""#;
 
 /// Returns `None` on a system where `cargo xtask setup` can't download the library.
 fn library() -> Result<Option<String>> {
@@ -42,6 +42,16 @@ fn library() -> Result<Option<String>> {
 }
 
 impl Mysql {
+    /// Shuts the server down cleanly, so that a node leaves its cluster and stores its position.
+    pub fn stop(&self) -> Result<()> {
+        let pid = self.pid().context("the server is not running")?;
+        process::signal(pid, rustix::process::Signal::TERM)?;
+        eventually("the server to exit", TIMEOUT.get(), || {
+            ensure!(!process::is_running(pid), "it is still running");
+            Ok(())
+        })
+    }
+
     /// Starts two writable nodes. Returns `None` if the server isn't MariaDB, or this system has no Galera package.
     pub fn galera() -> Result<Option<[Self; 2]>> {
         let programs = Programs::find()?;
@@ -65,18 +75,14 @@ impl Mysql {
         };
         // The seed only gives both nodes the same cluster ID and position.
         let seed = start(ports::free()?, "", None)?;
-        let pid = seed.pid().context("the server is not running")?;
-        process::signal(pid, rustix::process::Signal::TERM)?;
-        eventually("the server to exit", TIMEOUT.get(), || {
-            ensure!(!process::is_running(pid), "it is still running");
-            Ok(())
-        })?;
+        seed.stop()?;
         let (data, port) = (seed.server.directory().join(DATA), ports::free()?);
-        let nodes = [
+        let mut nodes = [
             start(port, "", Some(&data))?,
             start(ports::free()?, &format!("127.0.0.1:{port}"), Some(&data))?,
         ];
         eventually("the second node to join", TIMEOUT.get(), || nodes[1].sql("SELECT * FROM mysql.db"))?;
+        nodes[1].transfer_scripts = Some(scripts);
         Ok(Some(nodes))
     }
 }
