@@ -32,7 +32,8 @@ BEGIN
   -- the catalog as of the snapshot, while the two functions see its current state.
   IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
     -- Without the table in its FROM, a cached plan could keep the type of a table that has been replaced.
-    SELECT @table_oid INTO row_type FROM (SELECT) AS one LEFT JOIN @schema.lock_lease ON false;
+    SELECT @table_oid INTO row_type
+    FROM (SELECT) AS one LEFT JOIN @schema.lock_lease ON false;
     PERFORM FROM pg_catalog.pg_class AS class JOIN pg_catalog.pg_namespace AS schema ON schema.oid = class.relnamespace
     WHERE class.relname = 'lock_lease' AND CASE WHEN class.reltype = row_type THEN
       class.relfilenode = pg_relation_filenode(class.oid)

@@ -31,13 +31,13 @@ fn a_key_after_the_separator_causes_a_warning() -> Result<()> {
 }
 
 #[test]
-fn a_second_lock_table_causes_a_warning() -> Result<()> {
+fn a_url_without_the_schema_is_rejected() -> Result<()> {
     let postgres = Postgres::durable()?;
     let fixture = Fixture::new("schemas", postgres.url())?;
     let url = format!("{}?schema=locks", postgres.url());
     assert_eq!(fixture.assert_exit(0, ["run", "--at", &url, "migrate", "true"])?.1, "");
-    let (_, stderr) = fixture.assert_exit(0, ["run", "migrate", "true"])?;
-    ensure!(stderr.contains(r#"another lock table in schema "locks""#), "{stderr}");
+    let (_, stderr) = fixture.assert_exit(78, ["run", "migrate", "true"])?;
+    ensure!(stderr.contains("add schema=locks"), "{stderr}");
     Ok(())
 }
 
