@@ -50,7 +50,7 @@ fn executed(lock: Lock, seed: u64) -> (Duration, Vec<Executed>) {
 
 /// Formats a reply without the server's ID, and the values that depend on the time: tokens and remaining TTLs.
 fn without_times(reply: &Reply) -> String {
-    let text = display(reply);
+    let text = display(&with_sorted_fields(reply.clone()));
     let text = if text.starts_with("[@") { text.rsplit(' ').next().unwrap_or_default() } else { &text };
     let parts = text.split_inclusive(|letter: char| !letter.is_ascii_digit());
     let parts = parts.map(|part| match part.trim_end_matches(|letter: char| !letter.is_ascii_digit()) {
@@ -58,6 +58,17 @@ fn without_times(reply: &Reply) -> String {
         _ => part.to_owned(),
     });
     parts.collect()
+}
+
+/// Sorts the names and values at the end of a Redlock survey. They come from `HGETALL`, whose order depends on a seed
+/// that each real server chooses at random.
+fn with_sorted_fields(mut reply: Reply) -> Reply {
+    if let Reply::Array(parts) = &mut reply
+        && let [_, _, _, Reply::Bulk(_), Reply::Array(_), Reply::Array(fields)] = &mut parts[..]
+    {
+        fields.as_chunks_mut::<2>().0.sort_by_key(|[name, _]| display(name));
+    }
+    reply
 }
 
 /// Returns the loss mark in the response to a Redlock survey. It ends with the server's time in microseconds, so the
