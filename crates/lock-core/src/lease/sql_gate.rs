@@ -129,8 +129,8 @@ pub trait GatedServer: Send + Sync + Sized + 'static {
     fn gate(&self) -> &SqlGate;
 
     /// Logs in again, and abandons the locker's connections if that leads to a newer primary. This must time out by
-    /// itself. A failure changes nothing, so that a locker keeps working while the server rejects connections.
-    fn find_primary(&self) -> impl Future<Output = ()> + Send;
+    /// itself. A failure is only logged, so that a locker keeps working while the server rejects connections.
+    fn find_primary(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads and updates the row `%server` until [`SqlGate::observe`] is satisfied. Concurrent calls share the
     /// requests.
@@ -232,7 +232,9 @@ async fn log_in(server: &Arc<impl GatedServer>) -> Result<()> {
     };
     let owned = Arc::clone(server);
     let login = async move {
-        owned.find_primary().await;
+        if let Err(error) = owned.find_primary().await {
+            tracing::debug!(%error, "cannot look for a newer primary");
+        }
         owned.gate().state.lock().login_finished = BootInstant::now();
         Ok(())
     };

@@ -22,10 +22,8 @@ impl GatedServer for Client {
         &self.gate
     }
 
-    async fn find_primary(&self) {
-        if let Err(error) = self.pool.find_primary().await {
-            tracing::debug!(%error, "cannot look for a newer primary");
-        }
+    fn find_primary(&self) -> impl Future<Output = Result<()>> + Send {
+        self.pool.find_primary()
     }
 
     async fn check_server(&self) -> Result<()> {
