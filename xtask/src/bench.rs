@@ -16,9 +16,10 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 7] = ["local", "setnx", "redlock", "etcd", "zk", "postgres", "mysql"];
-const CASES: [&str; 17] = [
+const CASES: [&str; 18] = [
     "uncontended",
     "keys",
+    "reused",
     "frozen",
     "handover",
     "work",
@@ -35,7 +36,7 @@ const CASES: [&str; 17] = [
     "writes",
     "failover",
 ];
-const OVERLOAD_PARTS: [&str; 3] = ["backlog", "refusals", "holders"];
+const PARTS: [&str; 7] = ["backlog", "refusals", "holders", "features", "lock-all", "files", "registers"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -56,14 +57,17 @@ pub(crate) struct Args {
     #[arg(long)]
     peers: bool,
     /// Measure long backlogs, a full semaphore and keys with many holders instead. This takes about six minutes
-    #[arg(long, conflicts_with_all = ["case", "quick", "json", "peers"])]
+    #[arg(long, group = "tables", conflicts_with_all = ["case", "quick", "json", "peers"])]
     overload: bool,
-    /// With --overload, measure only this part (can be repeated)
-    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(OVERLOAD_PARTS))]
-    #[arg(requires = "overload", conflicts_with_all = ["case", "quick", "json", "peers"])]
+    /// Time the features other than single locks instead, on Redis unless --backend selects another server
+    #[arg(long, group = "tables", conflicts_with_all = ["case", "quick", "json", "peers"])]
+    features: bool,
+    /// With --overload or --features, measure only this part (can be repeated)
+    #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(PARTS))]
+    #[arg(requires = "tables", conflicts_with_all = ["case", "quick", "json", "peers"])]
     part: Vec<String>,
-    /// Measure the figures of the documentation, and write its tables and chart. This takes about 35 minutes
-    #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "overload", "part"])]
+    /// Measure the figures of the documentation, and write its tables and chart. This takes about 40 minutes
+    #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "tables", "part"])]
     docs: bool,
     #[command(flatten)]
     consent: Consent,
@@ -89,9 +93,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let etcd = newest.expect("etcd is tested").get()?;
         return run_checked(&cmd!(build()?, "docs").env(etcd.variable, etcd.path));
     }
-    let mut arguments = vec![if args.overload { "overload" } else { "run" }.to_owned()];
+    let tables = [(args.overload, "overload"), (args.features, "features")];
+    let command = tables.into_iter().find_map(|(is_set, command)| is_set.then_some(command));
+    let mut arguments = vec![command.unwrap_or("run").to_owned()];
     arguments.extend(args.backend.iter().flat_map(|backend| ["--backend".to_owned(), backend.clone()]));
-    if args.overload {
+    if command.is_some() {
         arguments.extend(args.part.iter().flat_map(|part| ["--part".to_owned(), part.clone()]));
         return run_program(arguments.into_iter());
     }
@@ -147,7 +153,10 @@ fn run_program(arguments: impl Iterator<Item = String>) -> Result<()> {
 
 fn build() -> Result<PathBuf> {
     println!("Building {PROGRAM} in release mode; the first build takes a few minutes");
-    artifacts::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])
+    artifacts::build_one(
+        PROGRAM,
+        ["build", "--release", "--package", PROGRAM, "--package", "lockctl", "--features=lockctl/etcd"],
+    )
 }
 
 fn run_checked(command: &Expression) -> Result<()> {

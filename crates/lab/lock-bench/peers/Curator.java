@@ -4,6 +4,8 @@ import java.lang.management.ManagementFactory;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Scanner;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Supplier;
 
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
@@ -11,10 +13,12 @@ import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.retry.RetryOneTime;
 
 public class Curator {
-    /** Arguments: address, tasks, clients, whether all tasks share one key, and the hold time in milliseconds. */
+    /** Arguments: address, tasks, clients, `new`, `reused` or `contended` keys, and the hold time in milliseconds. */
     public static void main(String[] args) throws Exception {
         int tasks = Integer.parseInt(args[1]);
-        boolean oneKey = Boolean.parseBoolean(args[3]);
+        boolean oneKey = args[3].equals("contended");
+        boolean newKeys = args[3].equals("new");
+        AtomicLong nextOrder = new AtomicLong(System.nanoTime());
         long hold = Long.parseLong(args[4]);
         List<CuratorFramework> clients = new ArrayList<>();
         for (int i = 0; i < Integer.parseInt(args[2]); i++) {
@@ -33,10 +37,13 @@ public class Curator {
             List<Thread> threads = new ArrayList<>();
             for (int i = 0; i < tasks; i++) {
                 String path = "/curator/key-" + (oneKey ? 0 : i);
-                InterProcessMutex mutex = new InterProcessMutex(clients.get(i % clients.size()), path);
+                CuratorFramework client = clients.get(i % clients.size());
+                InterProcessMutex reused = new InterProcessMutex(client, path);
+                Supplier<InterProcessMutex> mutexes = () ->
+                    newKeys ? new InterProcessMutex(client, "/curator/order-" + nextOrder.incrementAndGet()) : reused;
                 StringBuilder output = new StringBuilder();
                 timings.add(output);
-                Thread thread = new Thread(() -> runTask(mutex, hold, end, output));
+                Thread thread = new Thread(() -> runTask(mutexes, hold, end, output));
                 threads.add(thread);
                 thread.start();
             }
@@ -59,10 +66,11 @@ public class Curator {
         clients.forEach(CuratorFramework::close);
     }
 
-    private static void runTask(InterProcessMutex mutex, long hold, long end, StringBuilder output) {
+    private static void runTask(Supplier<InterProcessMutex> mutexes, long hold, long end, StringBuilder output) {
         try {
             long acquireStarted;
             while ((acquireStarted = System.nanoTime()) < end) {
+                InterProcessMutex mutex = mutexes.get();
                 mutex.acquire();
                 long acquired = System.nanoTime();
                 if (hold > 0 && acquired < end) {

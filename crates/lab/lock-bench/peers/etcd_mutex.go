@@ -21,7 +21,7 @@ type config struct {
 	Urls    []string `json:"urls"`
 	Tasks   int      `json:"tasks"`
 	Clients int      `json:"clients"`
-	OneKey  bool     `json:"one_key"`
+	Keys    string   `json:"keys"`
 	HoldMs  int64    `json:"hold_ms"`
 }
 
@@ -63,7 +63,7 @@ func drive(cfg config, sessions []*concurrency.Session, length int64) record {
 	var running sync.WaitGroup
 	for i := range timings {
 		key := i
-		if cfg.OneKey {
+		if cfg.Keys == "contended" {
 			key = 0
 		}
 		mutex := concurrency.NewMutex(sessions[i%len(sessions)], fmt.Sprintf("go/key-%d", key))
@@ -72,6 +72,9 @@ func drive(cfg config, sessions []*concurrency.Session, length int64) record {
 		go func(i int) {
 			defer running.Done()
 			for acquireStarted := now(); acquireStarted < end; acquireStarted = now() {
+				if cfg.Keys == "new" {
+					mutex = concurrency.NewMutex(sessions[i%len(sessions)], fmt.Sprintf("go/orders/%d-%d", acquireStarted, i))
+				}
 				check(mutex.Lock(context.Background()))
 				acquired := now()
 				if cfg.HoldMs > 0 && acquired < end {
@@ -89,7 +92,7 @@ func drive(cfg config, sessions []*concurrency.Session, length int64) record {
 	used := cpu() - before
 	running.Wait()
 	parts := map[string]int64{"secs": used / 1e9, "nanos": used % 1e9}
-	return record{timings, start, end, parts, 1, cfg.OneKey}
+	return record{timings, start, end, parts, 1, cfg.Keys == "contended"}
 }
 
 // now reads the system-wide monotonic clock, in nanoseconds.

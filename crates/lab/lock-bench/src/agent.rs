@@ -162,7 +162,7 @@ pub(crate) fn serve(config: &str) -> Result<()> {
         let first_key = if matches!(task, Task::Contend) { 0 } else { SPARE_KEY };
         let shape = Shape {
             tasks: 1,
-            contended: true,
+            keys: load::Keys::Contended,
             hold: None,
             batch: 1,
             first_key,

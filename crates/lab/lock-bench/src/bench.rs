@@ -13,13 +13,13 @@ use tokio::runtime::Runtime;
 use crate::{
     agent::{Agent, AgentConfig, Task},
     clock,
-    load::{self, Shape},
+    load::{self, Keys, Shape},
     locks,
     overhead::{ACQUIRE_METHODS, Testbed},
     plan::{Plan, Preset, Scenario},
     results::{Case, Clients, Failure, Load, Measurement, Report, Series, Skipped, compare},
     sample::{Record, Sample},
-    setup::{Backend, Servers, Setup, TTL},
+    setup::{Backend, Servers, Setup, TTL, start_proxies},
     sharing,
     subject::{Concurrency, Role, Subject},
     trips, writes,
@@ -128,16 +128,7 @@ struct Proxied {
 
 impl Proxied {
     fn start(setup: Setup, urls: &[String]) -> Result<Self> {
-        let mut proxies = Vec::new();
-        let mut proxy_urls = Vec::new();
-        for url in urls {
-            let parse = |part| Some((part, str::parse(part).ok()?));
-            let (address, target) =
-                url.split(['/', '@']).find_map(parse).with_context(|| format!("{url} has no address"))?;
-            let proxy = Proxy::start(target)?;
-            proxy_urls.push(url.replace(address, &proxy.address().to_string()));
-            proxies.push(proxy);
-        }
+        let (proxies, proxy_urls) = start_proxies(urls)?;
         Ok(Self { proxies, subjects: locks::subjects(setup, &proxy_urls).0, urls: proxy_urls })
     }
 
@@ -287,6 +278,8 @@ impl Bench<'_> {
             // The other subjects wait for every server to respond.
             _ if case == Case::Frozen => subject.role == Role::Ours,
             _ if case == Case::Fleet => subject.role == Role::Ours && round <= MAX_FLEET_ROUNDS,
+            // The documentation only shows the baselines for new keys.
+            _ if case == Case::Reused && self.plan.preset == Preset::Docs => subject.waits(),
             _ if !contended => true,
             Clients::Shared => tasks == 1 || subject.waits() && subject.can_share_client,
             Clients::Each => tasks == 1 || subject.waits(),
@@ -314,7 +307,12 @@ impl Bench<'_> {
         let first_key = if contended { clock::now() as usize } else { 0 };
         let needs_warm_up = case == Case::Fleet || self.setup.backend == Backend::Postgres && count > 1;
         let extra_warm_up = if needs_warm_up { load::warm_up_time(count) } else { Duration::ZERO };
-        let shape = Shape { tasks, contended, hold, batch, first_key, extra_warm_up };
+        let keys = match case {
+            Case::Keys => Keys::New,
+            _ if contended => Keys::Contended,
+            _ => Keys::Reused,
+        };
+        let shape = Shape { tasks, keys, hold, batch, first_key, extra_warm_up };
         let connected = runtime.block_on((subject.connect)(Concurrency { clients: count, tasks }))?;
         // Our scripts call SET internally, whereas these subjects send it as a request.
         let count_sets = matches!(subject.role, Role::BareProtocol | Role::OtherLibrary);

@@ -10,8 +10,9 @@ use std::fs;
 use anyhow::{Context, Result, bail, ensure};
 use test_cluster::tools::workspace_root;
 
-use crate::{bench, locks, overload, plan::Plan, results::Skipped, table};
+use crate::{bench, features, locks, overload, plan::Plan, results::Skipped, table};
 use figures::Figures;
+pub(crate) use tables::cell;
 
 /// The results of the run that the documentation shows.
 const FIGURES: &str = "crates/lab/lock-bench/figures.json";
@@ -33,6 +34,7 @@ impl Args {
             if let Some(Skipped { name, reason }) = locks::missing_programs().next() {
                 bail!("cannot compare with {name}: {reason}");
             }
+            let features = features::tables()?;
             let overload = overload::summaries()?;
             let report = bench::run(&Plan::for_docs(), "cargo xtask bench --docs".to_owned())?;
             println!("{}", table::render(&report));
@@ -40,7 +42,7 @@ impl Args {
                 report.is_complete(),
                 "a measurement failed or was skipped (see above), so no file was changed"
             );
-            write(FIGURES, &(serde_json::to_string(&Figures { report, overload })? + "\n"))?;
+            write(FIGURES, &(serde_json::to_string(&Figures { report, overload, features })? + "\n"))?;
         }
         render()?.iter().try_for_each(|(path, text)| write(path, text))?;
         println!("Check that the text around the tables still agrees with them");

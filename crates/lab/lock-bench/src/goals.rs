@@ -14,10 +14,7 @@ pub(crate) const HEADERS: [&str; 7] =
 fn goal(load: &Load) -> Option<f64> {
     use Backend::{Etcd, Postgres, Redlock, Setnx, Zk};
     // Proxies without a delay only measure the overhead of the proxies themselves.
-    if !matches!(load.case, Case::Uncontended | Case::Keys)
-        || load.delay_ms == Some(0)
-        || load.setup == Setup::FAILOVER
-    {
+    if load.case != Case::Keys || load.delay_ms == Some(0) || load.setup == Setup::FAILOVER {
         return None;
     }
     match (load.setup.backend, load.tasks) {

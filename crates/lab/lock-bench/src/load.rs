@@ -3,7 +3,10 @@
 use std::{
     collections::HashMap,
     future::Future,
-    sync::{Arc, LazyLock},
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicU64, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -64,13 +67,23 @@ impl<B: WaitingBackend> Lock for Locker<B> {
     }
 }
 
+/// Which key a task locks in each cycle.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Keys {
+    /// A key that was never used before, as with a lock per order.
+    New,
+    /// The task's own key.
+    Reused,
+    /// The one key for which all tasks compete.
+    Contended,
+}
+
 /// The tasks of a run, and the keys that they lock.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
     /// The number of tasks that repeatedly lock and unlock. They are spread evenly over the clients.
     pub(crate) tasks: usize,
-    /// Whether all tasks compete for one key. Otherwise each task has its own.
-    pub(crate) contended: bool,
+    pub(crate) keys: Keys,
     /// How long a task holds the lock, unless it releases it immediately.
     pub(crate) hold: Option<Duration>,
     /// The number of cycles between two clock reads. This is 1 unless reading the clock costs as much as a lock.
@@ -96,15 +109,36 @@ pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, duration:
     let mut tasks = JoinSet::new();
     for index in 0..shape.tasks {
         let client = Arc::clone(&clients[index % clients.len()]);
-        let key = key_name(shape.first_key + if shape.contended { 0 } else { index });
-        tasks.spawn(run_task(client, key, shape, end));
+        tasks.spawn(run_task(client, keys_of(index, shape), shape, end));
     }
     let mut timings = Vec::with_capacity(shape.tasks);
     while let Some(result) = tasks.join_next().await {
         timings.push(result??);
     }
     let cpu = meter.join().expect("a thread that sleeps does not panic");
-    Ok(Record { timings, start, end, cpu, batch: shape.batch, contended: shape.contended })
+    Ok(Record { timings, start, end, cpu, batch: shape.batch, contended: shape.keys == Keys::Contended })
+}
+
+/// Returns a function that gives the task with this `index` its next key.
+fn keys_of(index: usize, shape: Shape) -> impl FnMut() -> &'static str {
+    let keys: Vec<&'static str> = match shape.keys {
+        // Formatting a key takes as long as an in-process lock, which stores nothing about a released key anyway.
+        Keys::New if shape.batch > 1 => (0..shape.batch).map(|_| new_key()).collect(),
+        Keys::New => Vec::new(),
+        Keys::Reused => vec![key_name(shape.first_key + index)],
+        Keys::Contended => vec![key_name(shape.first_key)],
+    };
+    let mut next = 0;
+    move || {
+        next = if next + 1 < keys.len() { next + 1 } else { 0 };
+        keys.get(next).copied().unwrap_or_else(new_key)
+    }
+}
+
+/// Returns a key that this process has not used yet.
+pub(crate) fn new_key() -> &'static str {
+    static NEXT_ORDER: AtomicU64 = AtomicU64::new(10_000_000);
+    format!("orders/{}", NEXT_ORDER.fetch_add(1, Ordering::Relaxed)).leak()
 }
 
 /// Returns the warm-up in which this many new lockers all subscribe and have a few turns.
@@ -121,14 +155,21 @@ fn as_send<T>(future: impl Future<Output = T> + Send) -> impl Future<Output = T>
     future
 }
 
-async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u64) -> Result<Vec<Timing>> {
+async fn run_task<L: Lock>(
+    lock: Arc<L>,
+    mut next_key: impl FnMut() -> &'static str,
+    shape: Shape,
+    end: u64,
+) -> Result<Vec<Timing>> {
     let mut timings = Vec::new();
+    let is_contended = shape.keys == Keys::Contended;
     loop {
+        let key = next_key();
         let acquire_started = clock::now();
         if acquire_started >= end {
             return Ok(timings);
         }
-        let mut held = if shape.contended {
+        let mut held = if is_contended {
             let result = timeout(until(end) + DRAIN_TIMEOUT, lock.acquire(key)).await;
             let Ok(held) = result else { return Ok(timings) };
             held?
@@ -139,14 +180,14 @@ async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u
         if let Some(hold) = shape.hold {
             // Tokio's timer would add up to a millisecond.
             spawn_blocking(move || thread::sleep(hold)).await?;
-        } else if shape.contended {
+        } else if is_contended {
             // Let the other tasks on this thread join the queue. Otherwise a task that never waits keeps the thread.
             yield_now().await;
         }
         let release_started = if shape.batch == 1 { clock::now() } else { acquired };
         for _ in 1..shape.batch {
             as_send(lock.release(held)).await?;
-            held = lock.acquire(key).await?;
+            held = lock.acquire(next_key()).await?;
         }
         as_send(lock.release(held)).await?;
         if timings.len() < MAX_TIMINGS {
@@ -171,16 +212,16 @@ mod tests {
 
     use lock_local::LocalLocker;
 
-    use super::{Shape, drive};
+    use super::{Keys, Shape, drive};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn every_task_gets_the_lock() {
         let clients = vec![Arc::new((*LocalLocker::new()).clone())];
-        for (contended, batch) in [(true, 1), (false, 64)] {
+        for (keys, batch) in [(Keys::Contended, 1), (Keys::New, 64)] {
             let shape =
-                Shape { tasks: 4, contended, hold: None, batch, first_key: 0, extra_warm_up: Duration::ZERO };
+                Shape { tasks: 4, keys, hold: None, batch, first_key: 0, extra_warm_up: Duration::ZERO };
             let sample = drive(clients.clone(), shape, Duration::from_millis(50)).await.unwrap().sample();
-            assert_eq!((sample.overlaps, sample.handoff.is_empty()), (0, !contended));
+            assert_eq!((sample.overlaps, sample.handoff.is_empty()), (0, keys == Keys::New));
             assert!(sample.cycles_per_task.iter().all(|cycles| *cycles > 0), "{:?}", sample.cycles_per_task);
         }
     }

@@ -30,6 +30,11 @@ pub(crate) const REDIS_CLUSTER: &str = "lock-setnx on Redis Cluster";
 
 /// Connects our own locker to the servers of `setup`.
 pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result<AnyLocker> {
+    Ok(Address::new(&our_url(setup, urls))?.connect(Options::default().with_ttl(ttl)).await?)
+}
+
+/// Returns the URL with which our own clients reach the servers of `setup`.
+pub(crate) fn our_url(setup: Setup, urls: &[String]) -> String {
     let (scheme, urls) = match setup.backend {
         Backend::Local => ("local:", urls),
         Backend::Setnx | Backend::Postgres | Backend::Mysql => ("", urls),
@@ -38,8 +43,7 @@ pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result
         // A ZooKeeper client uses a single server, which must be the leader.
         Backend::Zk => ("zk:", &urls[..1]),
     };
-    let address = Address::new(&format!("{scheme}{}", urls.join(",")))?;
-    Ok(address.connect(Options::default().with_ttl(ttl)).await?)
+    format!("{scheme}{}", urls.join(","))
 }
 
 /// Returns our own locker as a subject.

@@ -15,6 +15,7 @@ mod choose;
 mod clock;
 mod cold;
 mod docs;
+mod features;
 mod goals;
 mod load;
 mod locks;
@@ -48,6 +49,8 @@ enum Command {
     Run(Box<Run>),
     /// Measure long backlogs, a full semaphore, and keys with many holders
     Overload(overload::Args),
+    /// Time the features other than single locks, at three sizes and through each interface
+    Features(features::Args),
     /// Measure the figures of the documentation, and write its tables and chart
     Docs(docs::Args),
     /// Simulate your workload on your own servers and recommend a backend
@@ -106,6 +109,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Run(run) => run.run(),
         Command::Overload(overload) => overload.run(),
+        Command::Features(features) => features.run(),
         Command::Docs(docs) => docs.run(),
         Command::Choose(choose) => choose.run(),
         Command::Agent { orders } => agent::serve(&orders),

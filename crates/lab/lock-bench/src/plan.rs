@@ -30,7 +30,7 @@ pub(crate) struct Plan {
     /// The duration of each measurement, in milliseconds
     #[arg(long, value_name = "MS")]
     slice: Option<u64>,
-    /// The number of tasks in the `keys` case, each with its own key (can be repeated)
+    /// The number of tasks in the `keys` and `reused` cases (can be repeated)
     #[arg(long, value_name = "N")]
     tasks: Vec<usize>,
     /// The number of tasks that compete for one key in the `handover` case (can be repeated)
@@ -71,7 +71,7 @@ const QUICK_CASES: [Case; 7] =
 const MAX_QUICK_FLEET: usize = 16;
 
 /// The simulated network delay per request.
-const DELAY: Duration = Duration::from_millis(1);
+pub(crate) const DELAY: Duration = Duration::from_millis(1);
 
 /// The number of contenders that is also measured with the [`DELAY`].
 const DELAYED_CONTENDERS: usize = 16;
@@ -84,8 +84,12 @@ impl Scenario {
         Self { case, clients: Clients::Shared, tasks, proxy_delay: None }
     }
 
-    pub(crate) fn separate_keys(tasks: usize) -> Self {
+    pub(crate) fn new_keys(tasks: usize) -> Self {
         Self::with_shared_client(Case::Keys, tasks)
+    }
+
+    pub(crate) fn reused_keys(tasks: usize) -> Self {
+        Self::with_shared_client(Case::Reused, tasks)
     }
 
     /// Returns the `handover` scenario that is also measured with a delay.
@@ -108,7 +112,7 @@ impl Scenario {
 
     /// Returns the scenarios of the `failover` case.
     pub(crate) fn redis_deployments() -> [Self; 4] {
-        let [one, many] = [1, 64].map(Self::separate_keys);
+        let [one, many] = [1, 64].map(Self::new_keys);
         [one, many, many.delayed(), Self::one_key(Clients::Each)]
     }
 
@@ -121,14 +125,14 @@ impl Plan {
     /// Returns the plan that measures the figures of the documentation.
     pub(crate) fn for_docs() -> Self {
         use Case::{
-            Cold, Failover, Fleet, Handover, Held, Idle, Keys, Long, Permits, Readers, Recovery, Trips, Work,
-            Writes,
+            Cold, Failover, Fleet, Handover, Held, Idle, Keys, Long, Permits, Readers, Recovery, Reused,
+            Trips, Work, Writes,
         };
         Self {
             backend: Vec::new(),
             case: vec![
-                Keys, Handover, Work, Long, Cold, Fleet, Trips, Held, Idle, Recovery, Permits, Readers,
-                Writes, Failover,
+                Keys, Reused, Handover, Work, Long, Cold, Fleet, Trips, Held, Idle, Recovery, Permits,
+                Readers, Writes, Failover,
             ],
             preset: Preset::Docs,
             rounds: Some(5),
@@ -227,6 +231,9 @@ impl Plan {
         if self.includes(Case::Keys) {
             scenarios.extend(self.keys(setup));
         }
+        if self.includes(Case::Reused) {
+            scenarios.extend(self.tasks().iter().copied().map(Scenario::reused_keys));
+        }
         // The other setups have no server to spare.
         if self.includes(Case::Frozen) && setup.backend == Backend::Redlock {
             scenarios.push(Scenario::with_shared_client(Case::Frozen, 1));
@@ -250,13 +257,15 @@ impl Plan {
         scenarios
     }
 
-    fn keys(&self, setup: Setup) -> Vec<Scenario> {
+    fn tasks(&self) -> &[usize] {
         let default: &[usize] = self.quick_or_full(&[1, 64, 256], &[1, 8, 64, 256, 1024]);
-        let tasks = if self.tasks.is_empty() { default } else { &self.tasks };
-        let direct = |tasks: &usize| Scenario::separate_keys(*tasks);
-        // The `uncontended` case already measures a single task.
-        let is_new = |tasks: &&usize| **tasks > 1 || !self.includes(Case::Uncontended);
-        let mut scenarios: Vec<_> = tasks.iter().filter(is_new).map(direct).collect();
+        if self.tasks.is_empty() { default } else { &self.tasks }
+    }
+
+    fn keys(&self, setup: Setup) -> Vec<Scenario> {
+        let tasks = self.tasks();
+        let direct = |tasks: &usize| Scenario::new_keys(*tasks);
+        let mut scenarios: Vec<_> = tasks.iter().map(direct).collect();
         if setup.backend != Backend::Local {
             if self.preset != Preset::Docs {
                 // This measures the overhead of the proxies themselves.

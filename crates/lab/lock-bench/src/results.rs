@@ -81,8 +81,10 @@ pub(crate) struct Skipped {
 pub(crate) enum Case {
     /// One task locks and unlocks an uncontended key
     Uncontended,
-    /// 1 to 1,024 tasks on separate keys, with and without 1 ms of network delay
+    /// 1 to 1,024 tasks lock a new key in each cycle, with and without 1 ms of network delay
     Keys,
+    /// 1 to 1,024 tasks each lock their own key repeatedly
+    Reused,
     /// One task, while one of the Redlock servers is unresponsive
     Frozen,
     /// Many tasks compete for one key, and 16 of them also with 1 ms of network delay

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use test_cluster::{
     Etcd, EtcdCluster, Mysql, Persistence, Postgres, Redis, RedisBuilder, ZooKeeper, ZooKeeperCluster,
-    eventually,
+    eventually, proxy::Proxy,
 };
 
 /// Long enough that no lease expires when heavy load delays a client.
@@ -293,6 +293,19 @@ impl Drop for Frozen<'_> {
         // This fails if the server has exited, in which case there is nothing to resume.
         let _ = self.0.resume();
     }
+}
+
+/// Starts a proxy in front of each server, and returns the URLs that lead through them.
+pub(crate) fn start_proxies(urls: &[String]) -> Result<(Vec<Proxy>, Vec<String>)> {
+    let start = |url: &String| {
+        let parse = |part| Some((part, str::parse(part).ok()?));
+        let (address, target) =
+            url.split(['/', '@']).find_map(parse).with_context(|| format!("{url} has no address"))?;
+        let proxy = Proxy::start(target)?;
+        let url = url.replace(address, &proxy.address().to_string());
+        Ok((proxy, url))
+    };
+    urls.iter().map(start).collect()
 }
 
 fn leader_first(mut urls: Vec<String>, leader: usize) -> Vec<String> {

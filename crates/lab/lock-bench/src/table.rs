@@ -93,6 +93,7 @@ fn title(load: &Load) -> String {
                 load.case.hold().unwrap_or_default()
             )
         }
+        Case::Keys => format!("{setup}: {tasks} task(s) with a new key per cycle, {clients}{delay}"),
         _ if *tasks == 1 => format!("{setup}: one task{delay}"),
         _ => format!("{setup}: {tasks} tasks on separate keys, {clients}{delay}"),
     }

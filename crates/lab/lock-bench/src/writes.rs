@@ -41,7 +41,7 @@ pub(crate) fn measure(
     let connected = runtime.block_on((subject.connect)(Concurrency { clients: lockers, tasks: lockers }))?;
     let shape = Shape {
         tasks: lockers,
-        contended: true,
+        keys: load::Keys::Contended,
         hold: None,
         batch: 1,
         first_key: 0,

@@ -13,7 +13,7 @@ use crate::{
 };
 
 const TITLE: &str = "Lock/unlock cycles per second. Longer is faster, and each group has its own scale.";
-const HEADINGS: [&str; 3] = ["1 task", "64 tasks on separate keys", "16 clients on one key"];
+const HEADINGS: [&str; 3] = ["1 task, new keys", "64 tasks, new keys", "16 clients on one key"];
 
 // The layout, in pixels.
 const LABEL_WIDTH: usize = 170;
@@ -31,7 +31,7 @@ pub(super) fn render(figures: &Figures) -> Result<String> {
     for backend in BACKENDS {
         // In-process tasks must share a locker to compete.
         let clients = if backend == Backend::Local { Clients::Shared } else { Clients::Each };
-        let scenarios = [Scenario::separate_keys(1), Scenario::separate_keys(64), Scenario::one_key(clients)];
+        let scenarios = [Scenario::new_keys(1), Scenario::new_keys(64), Scenario::one_key(clients)];
         let groups: [Vec<&Row>; 3] = scenarios.map(|scenario| figures.libraries(backend, scenario).collect());
         y += LINE_HEIGHT / 2;
         for Row { name, role, .. } in &groups[0] {

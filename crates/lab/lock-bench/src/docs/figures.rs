@@ -1,11 +1,12 @@
 //! The results that the documentation shows, and how to look one up.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    features::{Line, Part},
     overload::Summary,
     plan::Scenario,
     results::{Load, Report, Row},
@@ -28,6 +29,7 @@ pub(super) const BACKENDS: [Backend; 7] = [
 pub(super) struct Figures {
     pub(super) report: Report,
     pub(super) overload: Vec<Summary>,
+    pub(super) features: BTreeMap<Part, Vec<Line>>,
 }
 
 impl Figures {

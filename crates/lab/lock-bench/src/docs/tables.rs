@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     cold,
+    features::{Line, Part},
     locks::RECOMMENDED_REDIS,
     plan::Scenario,
     results::{Clients, Row},
@@ -21,11 +22,13 @@ const NONE: &str = "–";
 
 /// Returns the rows of the table `name`.
 pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
-    let [one, many] = [1, 64].map(Scenario::separate_keys);
+    let [one, many] = [1, 64].map(Scenario::new_keys);
     let [shared, each] = [Clients::Shared, Clients::Each].map(Scenario::one_key);
     let separate = [one, many, one.delayed(), many.delayed()];
     let contended = [shared, each, shared.delayed(), each.delayed()];
+    let reused = [1, 64].map(Scenario::reused_keys);
     let rate = |row: &Row| Some(row.rate.median);
+    let part = |part: Part| figures.features.get(&part).into_iter().flatten().map(Line::cells).collect();
     let rows = match name {
         "machine" => {
             let mut row = vec![figures.report.machine.clone()];
@@ -42,7 +45,19 @@ pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
         }
         "redis" => redis_deployments(figures),
         "fleet" => ours(figures, &BACKENDS, &Scenario::fleets(), rate),
-        "throughput" => ours(figures, &BACKENDS, &separate, rate),
+        "throughput" => (BACKENDS.into_iter())
+            .flat_map(|backend| {
+                let ours = |scenario: Scenario| figures.ours(backend, scenario).and_then(rate);
+                let reused = reused.map(ours).into_iter().chain([None, None]);
+                [row(backend, Some("new"), separate.map(ours)), row(backend, Some("reused"), reused)]
+            })
+            .flatten()
+            .collect(),
+        "reused ratios" => ratios(figures, Role::OtherLibrary, &reused),
+        "features" => part(Part::Features),
+        "lock_all" => part(Part::LockAll),
+        "files" => part(Part::Files),
+        "registers" => part(Part::Registers),
         "throughput ratios" => ratios(figures, Role::OtherLibrary, &separate),
         "contended" => ours(figures, &BACKENDS, &contended, rate),
         "contended ratios" => ratios(figures, Role::OtherLibrary, &contended),
@@ -117,7 +132,7 @@ fn ratios(figures: &Figures, role: Role, scenarios: &[Scenario]) -> Rows {
     let mut rows = Rows::new();
     for backend in BACKENDS {
         // Every subject is measured with one task.
-        for Row { name, .. } in figures.rows(backend, Scenario::separate_keys(1), role) {
+        for Row { name, .. } in figures.rows(backend, Scenario::new_keys(1), role) {
             let ratio = |scenario: &Scenario| {
                 Some(
                     figures
@@ -182,7 +197,7 @@ fn metrics(figures: &Figures, columns: &[(&str, &str)]) -> Rows {
     BACKENDS.into_iter().filter_map(|backend| row(backend, None, values(backend))).collect()
 }
 
-fn cell(value: Option<f64>) -> String {
+pub(crate) fn cell(value: Option<f64>) -> String {
     value.map_or_else(|| NONE.to_owned(), number)
 }
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use test_cluster::{tools, zookeeper::Installation};
 
 use crate::{
-    load::Shape,
+    load::{Keys, Shape},
     results::Skipped,
     sample::Record,
     subject::{Concurrency, Connected, Role, Subject},
@@ -37,9 +37,9 @@ pub(super) fn go_mutex(urls: &[String]) -> Result<Subject, Skipped> {
         return Err(Skipped { name: name.to_owned(), reason: reason.to_owned() });
     }
     let url = urls[0].clone();
-    Ok(subject(name, vec![program.display().to_string()], move |Shape { tasks, contended, .. }, clients| {
+    Ok(subject(name, vec![program.display().to_string()], move |Shape { tasks, keys, .. }, clients| {
         let config =
-            json!({"urls": [url], "tasks": tasks, "clients": clients, "one_key": contended, "hold_ms": 0});
+            json!({"urls": [url], "tasks": tasks, "clients": clients, "keys": name_of(keys), "hold_ms": 0});
         vec![config.to_string()]
     }))
 }
@@ -62,9 +62,17 @@ pub(super) fn curator(urls: &[String]) -> Result<Subject, Skipped> {
         Path::new(SOURCE_DIR).join("Curator.java").display().to_string(),
     ];
     let url = urls[0].clone();
-    Ok(subject("Curator", argv, move |Shape { tasks, contended, .. }, clients| {
-        format!("{url} {tasks} {clients} {contended} 0").split(' ').map(str::to_owned).collect()
+    Ok(subject("Curator", argv, move |Shape { tasks, keys, .. }, clients| {
+        format!("{url} {tasks} {clients} {} 0", name_of(keys)).split(' ').map(str::to_owned).collect()
     }))
+}
+
+fn name_of(keys: Keys) -> &'static str {
+    match keys {
+        Keys::New => "new",
+        Keys::Reused => "reused",
+        Keys::Contended => "contended",
+    }
 }
 
 /// Creates a subject that runs `argv`, followed by the arguments that `load_args` returns for a shape and client count.
@@ -135,7 +143,7 @@ mod tests {
         let connected = runtime.block_on((program.connect)(Concurrency { clients: 1, tasks: 1 }))?;
         let shape = Shape {
             tasks: 1,
-            contended: false,
+            keys: Keys::New,
             hold: None,
             batch: 1,
             first_key: 0,

@@ -1,7 +1,7 @@
-//! The bare protocol on ZooKeeper: two pipelined requests to acquire, and one to release.
+//! The bare protocol on ZooKeeper: one transaction that creates a queue with its first node, and one that deletes both.
 
-use anyhow::{Result, ensure};
-use zookeeper_client::{Acls, Client, CreateMode, Error as ZkError};
+use anyhow::Result;
+use zookeeper_client::{Acls, Client, CreateMode};
 
 use super::{TTL, subject_for};
 use crate::{
@@ -11,34 +11,33 @@ use crate::{
 
 pub(super) fn bare_protocol(urls: &[String]) -> Subject {
     let connect = |urls: Vec<String>| async move {
-        Ok(Client::connector().with_session_timeout(TTL).connect(&urls[0]).await?)
+        let client = Client::connector().with_session_timeout(TTL).connect(&urls[0]).await?;
+        client.mkdir("/floor", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+        Ok(client)
     };
-    subject_for(urls, "create and list, delete", Role::BareProtocol, connect)
+    subject_for(urls, "create a queue, delete it", Role::BareProtocol, connect)
 }
 
 impl Lock for Client {
     type Held<'a> = String;
 
     async fn acquire(&self, key: &'static str) -> Result<String> {
-        let queue = format!("/floor/{key}");
-        let prefix = format!("{queue}/n-");
-        let ephemeral = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
-        loop {
-            let (created, children) = (self.create(&prefix, &[], &ephemeral), self.list_children(&queue));
-            let (_, sequence) = match created.await {
-                Err(ZkError::NoNode) => {
-                    let container = CreateMode::Container.with_acls(Acls::anyone_all());
-                    self.mkdir(&queue, &container).await?;
-                    continue;
-                }
-                created => created?,
-            };
-            ensure!(children.await?.len() == 1, "the floor does not wait, and {key} was taken");
-            return Ok(format!("{prefix}{sequence}"));
-        }
+        let queue = format!("/floor/{}", key.replace('/', "-"));
+        let mut changes = self.new_multi_writer();
+        changes.add_create(&queue, &[], &CreateMode::Container.with_acls(Acls::anyone_all()))?;
+        changes.add_create(
+            &format!("{queue}/n"),
+            &[],
+            &CreateMode::Ephemeral.with_acls(Acls::anyone_all()),
+        )?;
+        changes.commit().await?;
+        Ok(queue)
     }
 
-    async fn release(&self, held: Self::Held<'_>) -> Result<()> {
-        Ok(self.delete(&held, None).await?)
+    async fn release(&self, queue: Self::Held<'_>) -> Result<()> {
+        let mut changes = self.new_multi_writer();
+        changes.add_delete(&format!("{queue}/n"), None)?;
+        changes.add_delete(&queue, None)?;
+        Ok(changes.commit().await.map(drop)?)
     }
 }
