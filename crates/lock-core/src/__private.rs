@@ -11,5 +11,6 @@ pub use crate::{
         duration::parse_duration,
         first_warning::is_first_warning,
         query::{format_query, misspelled_name, parse_query, percent_decode_strictly, query_pairs},
+        small_file::{read_small, read_small_file},
     },
 };

@@ -8,6 +8,7 @@
 
 use std::{
     cell::RefCell,
+    slice,
     sync::{Arc, Weak},
 };
 
@@ -19,11 +20,11 @@ use crate::{
 };
 
 thread_local! {
-    /// Each lock has the task of its scope, because work that calls `block_on` can run unrelated tasks on this thread.
+    /// Each entry has the task of its scope, because work that calls `block_on` can run unrelated tasks on this thread.
     static HELD: RefCell<Stack> = const { RefCell::new(Vec::new()) };
 }
 
-type Stack = Vec<(Option<task::Id>, ScopedLock)>;
+type Stack = Vec<(Option<task::Id>, ScopedLocks)>;
 
 /// A lock whose scope is running. The reference is weak, because a strong one would keep an in-process lock held.
 #[derive(Clone)]
@@ -31,8 +32,48 @@ pub(crate) struct ScopedLock(LockerId, Weak<dyn Hold>);
 
 impl ScopedLock {
     #[inline]
-    pub(crate) fn of(guard: &LockGuard) -> Option<Self> {
+    fn of(guard: &LockGuard) -> Option<Self> {
         Some(Self(guard.locker()?, guard.downgrade()))
+    }
+}
+
+/// The locks of one scope. They are put on the stack for every poll, so several of them share one entry.
+#[derive(Clone)]
+pub(crate) enum ScopedLocks {
+    One(ScopedLock),
+    Many(Arc<[ScopedLock]>),
+}
+
+impl ScopedLocks {
+    fn as_slice(&self) -> &[ScopedLock] {
+        match self {
+            Self::One(lock) => slice::from_ref(lock),
+            Self::Many(locks) => locks,
+        }
+    }
+}
+
+/// The guards under which some work runs.
+pub(crate) enum Scope<'a> {
+    One(&'a LockGuard),
+    Many(Arc<[ScopedLock]>),
+}
+
+impl<'a> Scope<'a> {
+    #[inline]
+    pub(crate) fn of(guards: &'a [LockGuard]) -> Self {
+        match guards {
+            [guard] => Self::One(guard),
+            _ => Self::Many(guards.iter().filter_map(ScopedLock::of).collect()),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn locks(&self) -> Option<ScopedLocks> {
+        match self {
+            Self::One(guard) => ScopedLock::of(guard).map(ScopedLocks::One),
+            Self::Many(locks) => Some(ScopedLocks::Many(Arc::clone(locks))),
+        }
     }
 }
 
@@ -42,9 +83,9 @@ fn with_held<T: Default>(access: impl FnOnce(&mut Stack) -> T) -> T {
     HELD.try_with(|held| access(&mut held.borrow_mut())).unwrap_or_default()
 }
 
-fn of_this_task(held: &Stack) -> impl Iterator<Item = &ScopedLock> {
+fn of_this_task(held: &Stack) -> impl Iterator<Item = &ScopedLocks> {
     let task = task::try_id();
-    held.iter().filter(move |(owner, _)| *owner == task).map(|(_, lock)| lock)
+    held.iter().filter(move |(owner, _)| *owner == task).map(|(_, locks)| locks)
 }
 
 /// Returns whether any scope is running on this thread. This is the only cost for a call outside all scopes.
@@ -56,8 +97,8 @@ pub(crate) fn is_in_scope() -> bool {
 /// Returns the locks of `locker` that the scopes around the caller still hold, if `is_wanted` accepts their keys.
 pub(crate) fn held_around(locker: LockerId, is_wanted: impl Fn(&Key) -> bool) -> Vec<Arc<dyn Hold>> {
     let mut holds: Vec<Arc<dyn Hold>> = with_held(|held| {
-        let holds = of_this_task(held).filter(|lock| lock.0 == locker).filter_map(|lock| lock.1.upgrade());
-        holds.filter(|hold| is_wanted(hold.key())).collect()
+        let locks = of_this_task(held).flat_map(ScopedLocks::as_slice).filter(|lock| lock.0 == locker);
+        locks.filter_map(|lock| lock.1.upgrade()).filter(|hold| is_wanted(hold.key())).collect()
     });
     // Blocking work continues after a loss, and can acquire the key again. This may call an observer, so the stack
     // must not be borrowed.
@@ -66,13 +107,13 @@ pub(crate) fn held_around(locker: LockerId, is_wanted: impl Fn(&Key) -> bool) ->
 }
 
 /// Returns the locks of all scopes around the caller, for a call that continues on another thread.
-pub(crate) fn enclosing_locks() -> Vec<ScopedLock> {
+pub(crate) fn enclosing_locks() -> Vec<ScopedLocks> {
     with_held(|held| of_this_task(held).cloned().collect())
 }
 
 /// Calls `work` inside a scope that holds `locks`.
 #[inline]
-pub(crate) fn inside<T>(locks: impl IntoIterator<Item = ScopedLock>, work: impl FnOnce() -> T) -> T {
+pub(crate) fn inside<T>(locks: impl IntoIterator<Item = ScopedLocks>, work: impl FnOnce() -> T) -> T {
     let outer_len = with_held(|held| {
         let (outer_len, task) = (held.len(), task::try_id());
         held.extend(locks.into_iter().map(|lock| (task, lock)));

@@ -1,12 +1,13 @@
 //! Rereads certificate and key files, which can be missing, incomplete or mismatched while they are being replaced.
 
-use std::{fmt, fs, path::Path, sync::Arc, time::Duration};
+use std::{fmt, path::Path, sync::Arc, time::Duration};
 
 use tokio::{task, time};
 
 use crate::{
     error::{Error, ErrorKind, Result},
     runtime::background::runtime_ended,
+    util::small_file::read_small_file,
     util::{log_throttle::LogThrottle, mutex::Mutex},
 };
 
@@ -88,7 +89,7 @@ impl<T> fmt::Debug for TlsReloader<T> {
 ///
 /// [`unusable_tls_file`] if the file can't be read.
 pub fn read_pem(path: impl AsRef<Path>) -> Result<String> {
-    let bytes = fs::read(&path).map_err(|error| unusable_tls_file(path, error))?;
+    let bytes = read_small_file(&path).map_err(|error| unusable_tls_file(path, error))?;
     Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', ""))
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct Limits {
     pub(crate) waiters: Arc<Admission>,
     /// Releases, and the other requests of guards.
     pub(crate) holders: Arc<Admission>,
+    /// Requests that list or break locks.
+    pub(crate) inspections: Arc<Admission>,
     /// Undos of acquires and releases that failed or were cancelled.
     pub(super) abandoned_attempts: Semaphore,
     /// Undos of dropped guards.
@@ -40,6 +42,7 @@ impl Limits {
             attempts: admission(),
             waiters: admission(),
             holders: admission(),
+            inspections: admission(),
             abandoned_attempts: Semaphore::new(max_in_flight),
             dropped_guards: Semaphore::new(max_in_flight),
             held_keys: ExpiringMap::default(),

@@ -52,10 +52,17 @@ impl ObservedCall {
         reported
     }
 
-    /// Reports that the call has failed before it could try the lock, and that it had started at `started_at`.
-    pub(crate) fn fail(self, started_at: BootInstant, error: &Error) {
-        if let Some(mut report) = self.0 {
+    /// Counts the duration of the call from `started_at`.
+    pub(crate) fn since(mut self, started_at: BootInstant) -> Self {
+        if let Some(report) = &mut self.0 {
             report.started_at = started_at;
+        }
+        self
+    }
+
+    /// Reports that the call has failed before it could try the lock.
+    pub(crate) fn fail(self, error: &Error) {
+        if let Some(report) = self.0 {
             report.end(Err(error));
         }
     }

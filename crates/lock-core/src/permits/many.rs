@@ -8,6 +8,7 @@
 //!
 //! Losing a gate can't give a permit two holders.
 
+use futures_util::{StreamExt, stream};
 use tokio::task;
 
 use crate::{
@@ -18,7 +19,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     key::GATE_MARKS,
     permits::{Permits, multi_permit::MultiPermit, queued::MAX_TICKETS},
-    recipes::multi_guard::{Collected, MultiGuard},
+    recipes::{
+        collector::{Collected, Collector},
+        multi_guard::MultiGuard,
+    },
     wait::hold_time,
 };
 
@@ -83,15 +87,21 @@ impl<B: WaitingBackend> Permits<B> {
     }
 
     async fn collect(&self, n: usize) -> Result<MultiGuard> {
-        let acquire = |_| async { Ok(Some(self.wait_for_one().await?.with_locker(self.locks.id()))) };
-        // The requests join the queue together, so that each one doesn't wait behind the backlog again.
-        let collect = MultiGuard::collect(n, MAX_TICKETS, acquire);
-        let into_guard = |collected: Collected| collected.into_guard().expect("a wait doesn't return `None`");
+        let collect = async {
+            let mut held = Collector::new();
+            // The requests join the queue together, so that each one doesn't wait behind the backlog again.
+            let mut permits =
+                stream::repeat_with(|| self.wait_for_one()).take(n).buffer_unordered(MAX_TICKETS);
+            while let Some(permit) = held.keep_during(permits.next()).await? {
+                held.push(permit?.with_locker(self.locks.id()));
+            }
+            held.finish()
+        };
         if n == 1 {
-            return collect.await.map(into_guard);
+            return collect.await;
         }
         let gates = self.locks.unobserved().lock_all(self.gates()).await?;
-        let permits = into_guard(gates.keep_during(collect).await??);
+        let permits = gates.keep_during(collect).await??;
         release_gates(gates, &permits).await?;
         Ok(permits)
     }
@@ -119,9 +129,7 @@ impl<B: Backend> Permits<B> {
 
     async fn try_many(&self, n: usize) -> Result<Option<MultiGuard>> {
         check_number(&self.semaphore()?, n)?;
-        let try_acquire =
-            |_| async { Ok(self.try_one().await?.map(|guard| guard.with_locker(self.locks.id()))) };
-        let collect = || MultiGuard::collect(n, 1, try_acquire);
+        let collect = || self.try_each(n);
         // Start without the gates, so that concurrent calls all succeed if enough permits are free.
         match collect().await? {
             Collected::All(permits) => return Ok(Some(permits)),
@@ -136,6 +144,15 @@ impl<B: Backend> Permits<B> {
         };
         release_gates(gates, &permits).await?;
         Ok(Some(permits))
+    }
+
+    async fn try_each(&self, n: usize) -> Result<Collected> {
+        let mut held = Collector::new();
+        while held.len() < n {
+            let Some(permit) = held.keep_during(self.try_one()).await?? else { return held.give_up().await };
+            held.push(permit.with_locker(self.locks.id()));
+        }
+        held.finish().map(Collected::All)
     }
 
     fn gates(&self) -> [String; 2] {

@@ -2,23 +2,38 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::{
     backend::traits::{Backend, WaitingBackend},
+    capabilities::Scope,
     claim::Mode,
     error::{Error, ErrorKind, Result},
+    guard::LockGuard,
     key::Key,
     locker::{Locker, timed_out},
-    recipes::multi_guard::{Collected, MultiGuard},
+    recipes::{
+        collector::{Collected, Collector},
+        multi_guard::MultiGuard,
+    },
+    util::clock::BootInstant,
 };
+
+/// How many keys are tried together at first. This is also the request limit on Kubernetes and S3.
+const FIRST_WINDOW: usize = 32;
+
+/// The most keys that are tried together.
+const MAX_WINDOW: usize = 256;
 
 impl<B: WaitingBackend> Locker<B> {
     /// Acquires the locks on all `keys`, waiting until each one is free.
     ///
-    /// The keys are always acquired in sorted order, so two calls to `lock_all` cannot deadlock each other. Each key
-    /// takes its own round trip. While the call waits for one key, it already holds the earlier ones, and other clients
-    /// have to wait for those. If you need many keys, use a single key that covers all of them instead.
+    /// The call waits for the keys in sorted order, so two calls to `lock_all` cannot deadlock each other. While it
+    /// waits for one key, it holds the earlier ones, and other clients have to wait for those.
+    ///
+    /// To save round trips, up to 256 keys are requested from the servers concurrently. If one of them is held, the
+    /// later ones are released again before the call waits. Other clients can find those keys held in the meantime.
     ///
     /// You can still deadlock if you call this while holding another lock. To avoid that, acquire all keys in one call,
     /// or use [`lock_all_timeout`](Self::lock_all_timeout).
@@ -57,7 +72,7 @@ impl<B: WaitingBackend> Locker<B> {
         let keys = &sorted(keys)?;
         self.check_none_nested(keys)?;
         let lock = |index: usize| async move { self.lock(keys[index].as_str()).await.map(Some) };
-        let collected = MultiGuard::collect(keys.len(), 1, lock).await?;
+        let collected = self.lock_in_order(keys, true, lock).await?;
         Ok(collected.into_guard().expect("a wait ends with a lock or with an error"))
     }
 
@@ -119,7 +134,7 @@ impl<B: WaitingBackend> Locker<B> {
         let start = Instant::now();
         let lock =
             |index: usize| self.try_lock_for(keys[index].as_str(), timeout.saturating_sub(start.elapsed()));
-        MultiGuard::collect(keys.len(), 1, lock).await
+        self.lock_in_order(keys, !timeout.is_zero(), lock).await
     }
 }
 
@@ -128,6 +143,8 @@ impl<B: Backend> Locker<B> {
     ///
     /// `Ok(None)` means that you hold none of the keys. It is not an error, so `?` does not catch it, and you must
     /// check the `Option`.
+    ///
+    /// Each key takes its own round trip, so that of two calls with common keys, one always succeeds.
     ///
     /// On `lock-kube` and `lock-object`, this can wait for one TTL for each key whose holder has crashed, like
     /// [`try_lock`](Self::try_lock).
@@ -145,7 +162,56 @@ impl<B: Backend> Locker<B> {
     ) -> Result<Option<MultiGuard>> {
         let keys = sorted(keys)?;
         let lock = |index: usize| self.try_lock(keys[index].as_str());
-        MultiGuard::collect(keys.len(), 1, lock).await.map(Collected::into_guard)
+        self.lock_in_order(&keys, false, lock).await.map(Collected::into_guard)
+    }
+
+    /// Acquires the first missing key with `lock`, tries the following ones together, and repeats that.
+    ///
+    /// Only `lock` can wait, and the call then holds exactly the earlier keys, so it can't deadlock.
+    async fn lock_in_order<F: Future<Output = Result<Option<LockGuard>>>>(
+        &self,
+        keys: &[Key],
+        waits: bool,
+        lock: impl Fn(usize) -> F,
+    ) -> Result<Collected> {
+        let mut held = Collector::new();
+        // Two calls that don't wait could each get some of their common keys, and both fail. Without servers, there
+        // are no round trips to save.
+        let mut window = if waits && self.capabilities().scope == Scope::Servers { FIRST_WINDOW } else { 0 };
+        while held.len() < keys.len() {
+            let next = held.len();
+            let Some(guard) = held.keep_during(lock(next)).await?? else { return held.give_up().await };
+            held.push(guard);
+            // A single key is left to `lock`, which joins its queue with the same request if it is held.
+            while let batch @ [_, _, ..] = &keys[held.len()..keys.len().min(held.len() + window)] {
+                // Boxed so that calls with two keys don't pay for the size of this future.
+                let kept = Box::pin(self.try_together(batch, &mut held)).await?;
+                // The wasted attempts stay in proportion to the useful ones.
+                window = (4 * kept).clamp(2, MAX_WINDOW);
+                if kept < batch.len() {
+                    break;
+                }
+            }
+        }
+        held.finish().map(Collected::All)
+    }
+
+    /// Tries all `keys` concurrently, and adds those before the first one that isn't free to `held`. Returns their
+    /// number. A failed attempt counts as a held key, because the caller tries that key again.
+    async fn try_together(&self, keys: &[Key], held: &mut Collector) -> Result<usize> {
+        let (started_at, before) = (BootInstant::now(), held.len());
+        let attempts: Vec<_> = keys.iter().map(|key| self.backend().try_lock(key.clone())).collect();
+        let results = held.keep_during(join_all(attempts)).await?;
+        let mut guards = results.into_iter().map(|result| result.ok().flatten()).peekable();
+        // A lock can reach its maximum hold time while the other attempts are in flight.
+        while let Some(Some(guard)) = guards.next_if(|guard| guard.as_ref().is_some_and(LockGuard::is_held)) {
+            let call = self.observe(guard.key().as_str(), Mode::Exclusive).since(started_at);
+            held.push(call.end(Ok(guard))?.with_locker(self.id()));
+        }
+        // A release that fails is retried in the background.
+        let releases: Vec<_> = guards.flatten().map(LockGuard::release).collect();
+        held.keep_during(join_all(releases)).await?;
+        Ok(held.len() - before)
     }
 }
 

@@ -12,28 +12,12 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use crate::{
     error::{Error, ErrorKind, Result},
     guard::LockGuard,
+    nesting::Scope,
     observe::call::Acquired,
     recipes::outcome::{Outcome, check_held, poll_work},
     token::FencingToken,
-    validity::LossReason,
     wait::hold_time,
 };
-
-/// The result of [`MultiGuard::collect`].
-pub(crate) enum Collected {
-    All(MultiGuard),
-    /// This many locks were acquired before an attempt returned `None`. They have been released.
-    Only(usize),
-}
-
-impl Collected {
-    pub(crate) fn into_guard(self) -> Option<MultiGuard> {
-        match self {
-            Self::All(guard) => Some(guard),
-            Self::Only(_) => None,
-        }
-    }
-}
 
 /// A guard for multiple locks, returned by [`lock_all`](crate::Locker::lock_all). It counts as lost as soon as any one
 /// lock is lost.
@@ -59,40 +43,11 @@ impl Collected {
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the locks immediately"]
 pub struct MultiGuard {
-    /// In the order in which they were acquired.
-    guards: Vec<LockGuard>,
+    /// Sorted by key.
+    pub(super) guards: Vec<LockGuard>,
 }
 
 impl MultiGuard {
-    /// Calls `attempt` with the indexes below `count`, with up to `concurrency` calls in flight, and collects the
-    /// guards. Stops if a call returns `None` or an error, or if a guard is lost.
-    pub(crate) async fn collect<F: Future<Output = Result<Option<LockGuard>>>>(
-        count: usize,
-        concurrency: usize,
-        mut attempt: impl FnMut(usize) -> F,
-    ) -> Result<Collected> {
-        let mut held = Self { guards: Vec::new() };
-        let mut in_flight: FuturesUnordered<F> = FuturesUnordered::new();
-        while held.guards.len() < count {
-            let started = held.guards.len() + in_flight.len();
-            in_flight.extend((started..count).take(concurrency - in_flight.len()).map(&mut attempt));
-            let Some(guard) = held.keep_during(in_flight.select_next_some()).await?? else {
-                let acquired = held.guards.len();
-                // Wait for the releases, so that a caller that tries a single key next isn't blocked by its own lock.
-                let mut failures = held.release_each().await.into_iter().filter_map(Result::err);
-                let failure = failures.find(|error| error.kind() != ErrorKind::Lost);
-                return failure.map_or(Ok(Collected::Only(acquired)), Err);
-            };
-            // A permit that was deleted on the server can be granted again before a renewal has noticed the loss.
-            if held.guards.iter().any(|earlier| earlier.key() == guard.key()) {
-                return Err(Error::lost(LossReason::NotOwner).with_key(guard.key()));
-            }
-            held.guards.push(guard);
-        }
-        hold_time::restart(&held.guards);
-        Ok(Collected::All(held))
-    }
-
     /// Like [`run`](Self::run), but `wait` doesn't count toward the maximum hold time.
     pub(crate) async fn keep_during<F: Future>(&self, wait: F) -> Result<F::Output> {
         hold_time::excluding(&self.guards, pin!(self.run(wait))).await
@@ -105,8 +60,8 @@ impl MultiGuard {
     /// Returns the fencing token of the lock on `key`, or `None` if `key` is not one of this guard's keys.
     #[must_use]
     pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
-        let guard = self.guards.iter().find(|guard| guard.key().as_str() == key);
-        guard.map(LockGuard::fencing_token)
+        let index = self.guards.binary_search_by(|guard| guard.key().as_str().cmp(key)).ok()?;
+        Some(self.guards[index].fencing_token())
     }
 
     /// Returns whether all locks are still held. See [`LockGuard::is_held`].
@@ -129,10 +84,7 @@ impl MultiGuard {
     /// Cancel safe.
     pub async fn lost(&self) {
         let mut losses: FuturesUnordered<_> = self.guards.iter().map(LockGuard::lost).collect();
-        if losses.next().await.is_none() {
-            // Before the first key is held, there is nothing to lose.
-            future::pending().await
-        }
+        losses.next().await;
     }
 
     /// Runs `work`, and cancels it at its next `.await` if any of the locks is lost. See [`LockGuard::run`].
@@ -146,8 +98,8 @@ impl MultiGuard {
     /// Dropping the future cancels `work`. The locks stay held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
         let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
-        let output =
-            future::poll_fn(|context| poll_work(&self.guards, lost.as_mut(), work.as_mut(), context));
+        let scope = Scope::of(&self.guards);
+        let output = future::poll_fn(|context| poll_work(&scope, lost.as_mut(), work.as_mut(), context));
         check_held(&self.guards, output.await.map(Ok))
     }
 
@@ -199,7 +151,7 @@ impl MultiGuard {
         failures.min_by_key(|error| error.kind() != ErrorKind::Lost).map_or(Ok(()), Err)
     }
 
-    async fn release_each(mut self) -> Vec<Result<()>> {
+    pub(super) async fn release_each(mut self) -> Vec<Result<()>> {
         let guards = mem::take(&mut self.guards).into_iter().rev();
         join_all(guards.map(LockGuard::release)).await
     }

@@ -12,7 +12,7 @@ use std::{
 use crate::{
     error::{Error, ErrorKind, Result},
     guard::LockGuard,
-    nesting::{self, ScopedLock},
+    nesting::{self, Scope},
 };
 
 /// The result of the work, or its panic.
@@ -39,9 +39,10 @@ impl<T, E: From<Error>> Outcome<T, E> {
         mut lost: Pin<&mut impl Future<Output = ()>>,
         mut work: Pin<&mut impl Future<Output = Result<T, E>>>,
     ) -> impl Future<Output = Self> {
+        let scope = Scope::of(guards);
         future::poll_fn(move |context| {
             match panic::catch_unwind(AssertUnwindSafe(|| {
-                poll_work(guards, lost.as_mut(), work.as_mut(), context)
+                poll_work(&scope, lost.as_mut(), work.as_mut(), context)
             })) {
                 Ok(poll) => poll.map(|output| Self(Ok(check_held(guards, output)))),
                 Err(payload) => Poll::Ready(Self(Err(payload))),
@@ -51,7 +52,7 @@ impl<T, E: From<Error>> Outcome<T, E> {
 
     /// Calls `work` under `guards`, unless one of them is already lost.
     pub(crate) fn of_blocking(guards: &[LockGuard], work: impl FnOnce() -> Result<T, E>) -> Self {
-        let locks = guards.iter().filter_map(ScopedLock::of);
+        let locks = Scope::of(guards).locks();
         let work = || guards.iter().all(LockGuard::is_held).then(|| nesting::inside(locks, work));
         Self(panic::catch_unwind(AssertUnwindSafe(work)).map(|output| check_held(guards, output)))
     }
@@ -77,10 +78,10 @@ impl<T, E: From<Error>> Outcome<T, E> {
     }
 }
 
-/// Polls `work` inside the scope of `guards`, or returns `None` if `lost` has completed.
+/// Polls `work` inside `scope`, or returns `None` if `lost` has completed.
 #[inline]
 pub(crate) fn poll_work<F: Future>(
-    guards: &[LockGuard],
+    scope: &Scope<'_>,
     lost: Pin<&mut impl Future>,
     work: Pin<&mut F>,
     context: &mut Context<'_>,
@@ -88,7 +89,7 @@ pub(crate) fn poll_work<F: Future>(
     if lost.poll(context).is_ready() {
         return Poll::Ready(None);
     }
-    nesting::inside(guards.iter().filter_map(ScopedLock::of), || work.poll(context).map(Some))
+    nesting::inside(scope.locks(), || work.poll(context).map(Some))
 }
 
 /// Turns the output of work that has just stopped into its result. `None` means that a loss has cancelled the work.

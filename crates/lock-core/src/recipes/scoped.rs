@@ -11,6 +11,7 @@ use crate::{
     error::{Error, Result},
     guard::LockGuard,
     locker::Locker,
+    nesting::Scope,
     recipes::outcome::{Outcome, check_held, poll_work},
 };
 
@@ -173,9 +174,8 @@ impl LockGuard {
     /// Dropping the future cancels `work`. The lock stays held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
         let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
-        let output = future::poll_fn(|context| {
-            poll_work(slice::from_ref(self), lost.as_mut(), work.as_mut(), context)
-        });
+        let output =
+            future::poll_fn(|context| poll_work(&Scope::One(self), lost.as_mut(), work.as_mut(), context));
         check_held(slice::from_ref(self), output.await.map(Ok))
     }
 

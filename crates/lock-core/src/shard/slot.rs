@@ -65,7 +65,7 @@ fn tag(key: &str) -> Option<&str> {
 }
 
 /// Returns the 64-bit FNV-1a hash, which is simple and identical in every version and language that shares the locks.
-fn fnv1a(bytes: &[u8]) -> u64 {
+pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }

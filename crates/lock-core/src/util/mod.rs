@@ -12,4 +12,6 @@ pub(crate) mod mutex;
 pub(crate) mod paused_time;
 pub(crate) mod precompiled;
 pub(crate) mod query;
+pub(crate) mod small_file;
+pub(crate) mod unique_set;
 pub(crate) mod url_trim;

@@ -1,11 +1,11 @@
 //! Authorization headers, above all for bearer tokens, which Kubernetes rotates while a pod is running.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use encoding_rs::UTF_8;
 use hyper::header::HeaderValue;
-use lock_core::Result;
+use lock_core::{__private::read_small_file, Result};
 use parking_lot::Mutex;
 
 use crate::config::files::misconfigured;
@@ -24,7 +24,7 @@ impl BearerToken {
     }
 
     pub(crate) fn from_file(file: PathBuf) -> Result<Self> {
-        let token: Vec<u8> = fs::read(&file).map_err(|error| {
+        let token: Vec<u8> = read_small_file(&file).map_err(|error| {
             misconfigured(format!("cannot read the token file {}", file.display())).with_source(error)
         })?;
         let header: HeaderValue = bearer(&token).ok_or_else(|| {
@@ -39,7 +39,7 @@ impl BearerToken {
     /// file is missing or empty, which can happen while it is being replaced, the previous token is used.
     pub(crate) fn header(&self) -> HeaderValue {
         let mut last = self.last.lock();
-        if let Some(current) = self.file.as_ref().and_then(|file| bearer(&fs::read(file).ok()?)) {
+        if let Some(current) = self.file.as_ref().and_then(|file| bearer(&read_small_file(file).ok()?)) {
             *last = current;
         }
         last.clone()

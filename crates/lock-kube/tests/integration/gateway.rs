@@ -49,9 +49,11 @@ async fn a_watch_that_keeps_ending_is_opened_once_per_second() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_continues_after_its_cursor_has_expired() -> Result<()> {
     let (_namespace, gateway, locks) = behind_gateway().await?;
+    gateway.set(|_, _| Some(("200", r#"{"kind":"LeaseList","items":[],"metadata":{"continue":"old"}}"#)));
+    let old = locks.holders(None).await?.next.expect("the list continues");
     gateway
         .set(|_, _| Some(("410", r#"{"kind":"Status","reason":"Expired","metadata":{"continue":"new"}}"#)));
-    assert_eq!(locks.holders(Some("old")).await?.next.as_deref(), Some("new"));
+    assert!(locks.holders(Some(&old)).await?.next.is_some_and(|next| next.ends_with("new")));
     Ok(())
 }
 

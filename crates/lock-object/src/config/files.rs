@@ -1,9 +1,9 @@
 //! Reads the two files of the AWS CLI.
 
-use std::{fs, io, path::PathBuf};
+use std::{io, path::PathBuf};
 
 use encoding_rs::UTF_8;
-use lock_core::{Error, Result};
+use lock_core::{__private::read_small_file, Error, Result};
 
 use crate::config::{environment::Environment, invalid_settings};
 
@@ -28,7 +28,7 @@ impl File {
 
     fn read(path: PathBuf) -> Result<Self> {
         let mut file = Self { path, text: String::new() };
-        match fs::read(&file.path) {
+        match read_small_file(&file.path) {
             Ok(bytes) => {
                 file.text = normalize(&UTF_8.decode(&bytes).0).map_err(|line| {
                     file.error(&format!("line {line} is neither `[section]` nor `name = value`"))
@@ -94,6 +94,8 @@ fn without_comment(line: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use rand::{SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
     use super::*;

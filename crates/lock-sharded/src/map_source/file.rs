@@ -6,6 +6,8 @@ use std::{
     path::Path,
 };
 
+use lock_core::__private::read_small_file;
+
 /// Replaces the file. Returns `false` if another writer is active, or if the content is no longer `expected`.
 pub(super) fn replace(path: &Path, text: &str, expected: Option<&[u8]>) -> io::Result<bool> {
     // Renaming over a symbolic link would leave the real map unchanged.
@@ -17,7 +19,7 @@ pub(super) fn replace(path: &Path, text: &str, expected: Option<&[u8]>) -> io::R
         lock => lock?,
     };
     if let Some(expected) = expected
-        && fs::read(path)? != expected
+        && read_small_file(path)? != expected
     {
         return Ok(false);
     }

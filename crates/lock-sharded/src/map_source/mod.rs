@@ -5,14 +5,14 @@ mod etcd;
 mod file;
 
 use std::{
-    fmt, fs,
+    fmt,
     path::PathBuf,
     str::FromStr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use lock_core::{Backoff, Error, ErrorKind, Result};
+use lock_core::{__private::read_small_file, Backoff, Error, ErrorKind, Result};
 use tokio::time;
 
 use crate::map::ShardMap;
@@ -92,7 +92,7 @@ impl MapSource {
                 return Ok(Snapshot { map, bytes: Vec::new(), version: 0 });
             }
             Storage::File(path) => {
-                Some((fs::read(path).map_err(|error| self.unavailable("read", error))?, 0))
+                Some((read_small_file(path).map_err(|error| self.unavailable("read", error))?, 0))
             }
             #[cfg(feature = "etcd")]
             Storage::Etcd(key) => {

@@ -118,7 +118,11 @@ impl<'a> Operation<'a> {
             Feature::Semaphore => self.permit(random.random_range(1..=3)).await?,
             Feature::SeveralPermits => return self.several_permits(random).await,
             Feature::Resume => self.resume(random).await?,
-            Feature::LockAll => return self.lock_all(PLAIN_KEYS.sample(random, 2).copied().collect()).await,
+            Feature::LockAll => {
+                // It takes three keys for some to be requested together.
+                let count = random.random_range(2..=3);
+                return self.lock_all(PLAIN_KEYS.sample(random, count).copied().collect()).await;
+            }
             Feature::Lead if random.random() => {
                 return self.observe_leadership(pick(PLAIN_KEYS, random)).await;
             }

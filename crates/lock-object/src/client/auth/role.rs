@@ -1,12 +1,9 @@
 //! Obtains the credentials of the IAM role of a pod, a container or an instance.
 
-use std::{
-    fs,
-    time::{Duration, Instant, SystemTime},
-};
+use std::time::{Duration, Instant, SystemTime};
 
 use http::header::AUTHORIZATION;
-use lock_core::{Credential, Error, ErrorKind, Result};
+use lock_core::{__private::read_small_file, Credential, Error, ErrorKind, Result};
 use object_store::{
     aws::{AmazonS3Builder, AmazonS3ConfigKey as Setting},
     client::{HttpClient, HttpRequest, HttpRequestBody},
@@ -72,9 +69,12 @@ pub(super) async fn instance(settings: &Settings) -> Result<Credential> {
 pub(super) async fn container(settings: &Settings) -> Result<Credential> {
     let url: String = settings.container_url().ok_or_else(missing)?;
     let token: Option<String> = match settings.environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
-        Some(path) => Some(fs::read_to_string(path).map_err(|error| {
-            Error::new(ErrorKind::Auth, format!("cannot read the container's token file {path}: {error}"))
-        })?),
+        Some(path) => Some(
+            String::from_utf8_lossy(&read_small_file(path).map_err(|error| {
+                Error::new(ErrorKind::Auth, format!("cannot read the container's token file {path}: {error}"))
+            })?)
+            .into_owned(),
+        ),
         None if url.starts_with("https://") || is_loopback(&url) || AGENTS.contains(&&*host_of(&url)) => {
             settings.environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(str::to_owned)
         }

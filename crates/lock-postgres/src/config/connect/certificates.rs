@@ -3,12 +3,11 @@
 use std::{
     collections::HashSet,
     fmt::Display,
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use lock_core::crypto_providers;
+use lock_core::{__private::read_small_file, crypto_providers};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore, SupportedProtocolVersion,
@@ -167,7 +166,7 @@ impl Loader {
 
 /// Reads a PEM file without its byte order marks, each of which would hide a section, or a binary key as it is.
 fn read(parameter: &str, file: &Path) -> Result<Vec<u8>, BadTlsSetup> {
-    let bytes: Vec<u8> = fs::read(file).map_err(|error| bad_file(parameter, file, error))?;
+    let bytes: Vec<u8> = read_small_file(file).map_err(|error| bad_file(parameter, file, error))?;
     let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
     Ok(if text.contains("-----BEGIN") { text.into_bytes() } else { bytes })
 }
@@ -190,6 +189,8 @@ fn bad_file(parameter: &str, file: &Path, problem: impl Display) -> BadTlsSetup 
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::Path};
 
+use lock_core::__private::read_small_file;
 use tokio_postgres::Config;
 
 use super::{
@@ -39,7 +40,7 @@ fn read(file: &Path) -> io::Result<Vec<u8>> {
             "other users can access it; run `chmod 600` on it",
         ));
     }
-    fs::read(file)
+    read_small_file(file)
 }
 
 /// Searches lines of the form `host:port:database:user:password`.

@@ -24,6 +24,7 @@ properties! {
     the_age_of_a_lock_excludes_the_wait [Holders, Waiting, Servers],
     waiters_that_left_are_not_counted [Holders, Waiting, Notifications, Servers, KnownWaiters],
     holders_are_listed_by_prefix [Holders],
+    a_damaged_cursor_is_rejected [Holders],
     an_inspect_only_locker_lists_and_evicts_but_cannot_acquire [Holders, Servers, ImmediateEviction],
 }
 
@@ -128,6 +129,14 @@ async fn all_held_keys_are_listed(fx: &AnyFixture) {
         guards.push(take(&locker, &key).await);
     }
     assert_listed(&locker, &guards).await;
+}
+
+/// A cursor that no listing has returned is an error.
+async fn a_damaged_cursor_is_rejected(fx: &AnyFixture) {
+    let locker = client(fx).await;
+    for cursor in ["", "18446744073709551615 0", "0000000000000000.0 0", &"x".repeat(1 << 20)] {
+        assert_fails("a listing", locker.holders(Some(cursor)).await, ErrorKind::InvalidInput);
+    }
 }
 
 /// Reads all pages of the listing, and asserts that it contains every lock in `guards`.

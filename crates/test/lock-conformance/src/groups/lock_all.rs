@@ -3,6 +3,7 @@
 use std::{future, time::Duration};
 
 use lock_core::{AnyLocker, ErrorKind, Key, MultiGuard, Waiting};
+use tokio::time;
 
 use crate::{AnyFixture, steps::*};
 
@@ -12,6 +13,7 @@ const MANY_POLLS: usize = 128;
 properties! {
     opposite_orders_do_not_deadlock [Waiting],
     a_busy_second_key_leaves_the_first_free,
+    a_wait_among_many_keys_holds_no_later_key [Waiting],
     lock_all_dropped_at_any_poll_leaves_nothing [Waiting],
     losing_one_lock_invalidates_the_guard [Waiting, Servers],
 }
@@ -72,6 +74,30 @@ async fn a_busy_second_key_leaves_the_first_free(fx: &AnyFixture) {
         release(take(&other, &first).await).await;
     }
     release(busy).await;
+}
+
+/// Keys are requested together, but a call only waits while it holds no later key. Otherwise it would deadlock with a
+/// client that locks them one by one in the same order.
+async fn a_wait_among_many_keys_holds_no_later_key(fx: &AnyFixture) {
+    let mut keys: Vec<Key> = (0..6).map(|_| fresh_key()).collect();
+    keys.sort();
+    let (locker, other) = (client(fx).await, client(fx).await);
+    let busy = take(&other, &keys[2]).await;
+    let waited = locker.lock_all_timeout(&keys, Duration::from_millis(20)).await;
+    assert_eq!(assert_fails("a wait for a held key", waited, ErrorKind::Busy).key(), Some(&keys[2]));
+    let one_by_one = async {
+        // why: lets the call reach the held key; if it is later, that can't make the test fail
+        time::sleep(Duration::from_millis(200)).await;
+        release(acquire(&other, &keys[4]).await).await;
+        release(busy).await;
+    };
+    let (locked, ()) = tokio::join!(soon("a wait for six keys", locker.lock_all(&keys)), one_by_one);
+    let guard = locked.expect("the wait succeeds");
+    for key in &keys {
+        assert!(guard.fencing_token(key.as_str()).is_some(), "{guard:?} must have {key:?}");
+        assert_held(&other, key).await;
+    }
+    guard.release().await.expect("all must still be held");
 }
 
 /// A `lock_all` on two free keys that is dropped after any poll is cleaned up before its leases expire.

@@ -11,6 +11,7 @@ use crate::{AnyFixture, fixture::Data, log, steps::*};
 properties! {
     a_completed_run_is_not_granted_again [Runs],
     an_abandoned_run_passes_to_the_next_waiter [Runs],
+    a_waiter_does_not_need_the_lock_of_a_completed_run [Runs, Servers],
     an_at_most_once_run_never_starts_again [Runs],
     a_run_stays_pending_if_a_later_one_completes_first [Runs],
     a_run_whose_lock_was_lost_is_not_recorded [Runs, Servers],
@@ -37,6 +38,20 @@ async fn assert_done(locker: &AnyLocker, key: &Key, run: &Run) -> RunRecord {
         Ok(Once::Done(record)) => record,
         other => panic!("the run of {key:?} is done, so it must not be granted; once returned {other:?}"),
     }
+}
+
+/// Waiters read that their run is done, instead of passing the lock from one to the next.
+async fn a_waiter_does_not_need_the_lock_of_a_completed_run(fx: &AnyFixture) {
+    let (key, current) = (fresh_key(), run(1));
+    let (holder, waiter) = (client(fx).await, client(fx).await);
+    let job = start_run(&holder, &key, &current).await;
+    let work = async {
+        // why: lets the other client start waiting; if it starts later, that can't make the test fail
+        time::sleep(Duration::from_millis(300)).await;
+        job.mark_done("7 files").await.expect("the job has its lock");
+    };
+    let (once, ()) = tokio::join!(soon("a run that is done", waiter.once(key.as_str(), &current)), work);
+    assert!(matches!(once, Ok(Once::Done(_))) && job.is_held(), "once returned {once:?}");
 }
 
 /// After `done`, no client is granted that run, and waiters get `Once::Done`. An earlier run is an error, and the next
