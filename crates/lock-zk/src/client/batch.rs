@@ -7,6 +7,8 @@
 //! number of children and the zxid, which some versions, such as 3.8.0, don't return for a new node. A claim therefore
 //! only needs a read, which would wait behind all later batches, if its queue has other nodes. A user without write
 //! permission on the queues needs a read for every claim.
+//!
+//! A queue that doesn't exist yet is created by the same batch, and needs no write.
 
 use std::sync::{
     Arc,
@@ -16,7 +18,9 @@ use std::sync::{
 use futures_util::FutureExt;
 use lock_core::backend::{Batches, BoxFuture, send_eagerly};
 use tokio::runtime::Handle;
-use zookeeper_client::{Acls, CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult, MultiWriter};
+use zookeeper_client::{
+    Acls, CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult, MultiWriter, Stat,
+};
 
 use crate::client::{Ensemble, connection::Connection, listings::Children};
 
@@ -31,6 +35,8 @@ pub(crate) enum NodeChange {
         stem: String,
         data: Vec<u8>,
         queue: String,
+        /// Whether the queue is created too.
+        is_new: bool,
     },
     Delete(String),
 }
@@ -84,12 +90,18 @@ fn add_all(
     writes: bool,
 ) -> Result<Vec<bool>, ZkError> {
     let ephemeral = CreateMode::EphemeralSequential.with_acls(acls);
+    let container = CreateMode::Container.with_acls(acls);
     let mut is_write = Vec::with_capacity(2 * changes.len());
     for change in changes {
         is_write.push(false);
         match &change.node {
             NodeChange::Delete(path) => writer.add_delete(path, None)?,
-            NodeChange::Create { stem, data, queue } => {
+            NodeChange::Create { stem, data, queue, is_new: true } => {
+                is_write.push(false);
+                writer.add_create(queue, &[], &container)?;
+                writer.add_create(stem, data, &ephemeral)?;
+            }
+            NodeChange::Create { stem, data, queue, is_new: false } => {
                 writer.add_create(stem, data, &ephemeral)?;
                 if writes {
                     is_write.push(true);
@@ -128,7 +140,9 @@ async fn send(
     let is_write = add_all(&mut writer, &changes, ensemble.acls(), writes).ok()?;
     // Without the writes, the listings are pipelined. The server executes the requests of a connection in order.
     let list = |change: &Change| match &change.node {
-        NodeChange::Create { queue, .. } if !writes => Some(connection.start_listing(&client, queue)),
+        NodeChange::Create { queue, is_new: false, .. } if !writes => {
+            Some(connection.start_listing(&client, queue))
+        }
         _ => None,
     };
     let (written, listed) =
@@ -143,14 +157,20 @@ async fn send(
         Ok(Err(MultiWriteError::RequestFailed { source })) | Err(source) => return fail_all(source),
     };
     let start_reads = |(change, listed): (&Change, Option<_>)| {
-        let (MultiWriteResult::Create { path, stat }, NodeChange::Create { queue, .. }) =
-            (results.next()?, &change.node)
-        else {
-            return None;
-        };
-        let (zxid, is_only_node) = match writes.then(|| results.next()).flatten() {
-            Some(MultiWriteResult::SetData { stat }) => (Some(stat.mzxid), stat.num_children == 1),
-            _ => ((!stat.is_invalid()).then_some(stat.czxid), false),
+        let first = results.next()?;
+        let NodeChange::Create { queue, is_new, .. } = &change.node else { return None };
+        let second = (*is_new || writes).then(|| results.next()).flatten();
+        let created_at = |stat: Stat| (!stat.is_invalid()).then_some(stat.czxid);
+        let (path, zxid, is_only_node) = match (first, second) {
+            // All changes of a transaction have the same zxid.
+            (MultiWriteResult::Create { stat, .. }, Some(MultiWriteResult::Create { path, .. })) => {
+                (path, created_at(stat), true)
+            }
+            (MultiWriteResult::Create { path, .. }, Some(MultiWriteResult::SetData { stat })) => {
+                (path, Some(stat.mzxid), stat.num_children == 1)
+            }
+            (MultiWriteResult::Create { path, stat }, _) => (path, created_at(stat), false),
+            _ => return None,
         };
         let zxid = zxid.map_or_else(|| Lookup::Pending(client.check_stat(&path)), Lookup::Known);
         let children = if is_only_node {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join;
+use futures_util::{TryFutureExt, future::join};
 use lock_core::{
     Error, ErrorKind, Key, Result,
     backend::{Claim, Effect, Entered, Position},
@@ -16,7 +16,7 @@ use crate::{
     admin::HeldNode,
     client::{connection::Connection, session::Session},
     protocol::{names, permit_names::Child},
-    store::{ZkStore, entry::QueueEntry},
+    store::{ZkStore, create_nodes::QueueNode, entry::QueueEntry},
 };
 
 impl ZkStore {
@@ -30,16 +30,17 @@ impl ZkStore {
     ) -> Result<Entered<QueueEntry>> {
         let (marked, entered) =
             join(self.mark(connection, &marker), self.enter_queue(session, connection, claim)).await;
-        if let Err(error) = marked {
+        if let Err(error) = &marked {
             tracing::debug!(%error, marker, "cannot mark a permit as held; other clients will try it in vain");
         }
         match entered {
-            Ok(Entered::Queued { entry, token, position }) => {
+            Ok(Entered::Queued { mut entry, token, position }) => {
                 if let Some(ticket) = claim.ticket() {
                     debug_assert_eq!(position, Position::First, "a claim with a ticket doesn't wait");
                     session.tickets.start_delete(connection, ticket);
                 }
                 *entry.marker.lock() = Some(marker);
+                entry.created_semaphore = matches!(marked, Ok(Some((_, QueueNode::Created))));
                 Ok(Entered::Queued { entry, token, position })
             }
             Ok(Entered::Busy(Effect::None)) => {
@@ -55,12 +56,13 @@ impl ZkStore {
         }
     }
 
-    async fn mark(&self, connection: &Connection, marker: &str) -> Result<()> {
+    async fn mark(&self, connection: &Connection, marker: &str) -> Result<Option<((), QueueNode)>> {
         let client = self.client(connection)?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let (parent, _) = marker.rsplit_once('/').expect("a marker is under the node of its semaphore");
-        let create = || connection.response(connection.send(|| client.create(marker, &[], &ephemeral)));
-        self.create_in(connection, &client, parent, create).await.map(drop)
+        let create =
+            || connection.response(connection.send(|| client.create(marker, &[], &ephemeral))).map_ok(drop);
+        self.create_in(connection, &client, parent, false, create).await
     }
 
     pub(crate) async fn unmark(&self, connection: &Connection, marker: &str) -> Result<()> {

@@ -44,7 +44,7 @@ impl ZkStore {
                 connection.send(|| join_all(requests().map(|request| connection.response(request)))).await
             };
             // The requests are pipelined, because the servers can remove an empty parent during a slow round trip.
-            let (has_parent, responses): (Option<Result<bool>>, Vec<_>) =
+            let (has_parent, responses): (Option<Result<_>>, Vec<_>) =
                 join(OptionFuture::from(create_parent), created).await;
             let mut failure = None;
             for ((id, stem), response) in mem::take(&mut missing).into_iter().zip(responses) {

@@ -180,6 +180,11 @@ pub(crate) fn is_created_by(node: &str, owner: OwnerId) -> bool {
     !is_copy(node) && node.starts_with(&owner.to_string())
 }
 
+/// Returns whether the queue may have been created together with this node. A dummy node can have the first number.
+pub(crate) fn may_start_queue(node: &str) -> bool {
+    matches!(EntryName::parse(node), Ok(Some(EntryName { sequence: Some(0 | 1), .. })))
+}
+
 /// Returns whether an entry is the copy of a lock from another cluster. A copy is persistent, so it exists until it is
 /// deleted.
 pub(crate) fn is_copy(node: &str) -> bool {

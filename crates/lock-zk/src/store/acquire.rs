@@ -24,7 +24,7 @@ use crate::{
         node_data::with_ttl,
         slot::OpenSlot,
     },
-    store::{ZkStore, entry::QueueEntry},
+    store::{ZkStore, create_nodes::QueueNode, entry::QueueEntry, recent_queues::Prediction},
 };
 
 impl ZkStore {
@@ -46,8 +46,12 @@ impl ZkStore {
             return self.slot_not_open(connection, expected).await;
         }
         let open = slot.map(|expected| OpenSlot::new(&self.prefix, expected));
-        let created = match self.create_and_list(session, connection, claim, &queue, open.as_ref()).await? {
-            Some(created) => Some(self.entry_for(connection, &queue, created, open).await?),
+        let prediction = self.recent.predict(&queue);
+        let created = match self
+            .create_and_list(session, connection, claim, &queue, prediction, open.as_ref())
+            .await?
+        {
+            Some((created, node)) => Some(self.entry_for(connection, &queue, created, node, open).await?),
             None => None,
         };
         let is_open = created.as_ref().is_some_and(|(_, _, snapshot)| snapshot.is_open);
@@ -63,6 +67,7 @@ impl ZkStore {
         }
         let (entry, token, Snapshot { children, .. }) =
             created.expect("a node is created unless its slot is missing");
+        self.recent.add(&queue, prediction, entry.created_queue);
         if let Some(protocol) = self.prefix.foreign
             && let Err(error) = foreign::check_nodes(protocol, &queue, &children)
         {
@@ -120,21 +125,28 @@ impl ZkStore {
         connection: &Arc<Connection>,
         claim: &Claim,
         queue: &str,
+        prediction: Prediction,
         slot: Option<&OpenSlot>,
-    ) -> Result<Option<CreatedNode>> {
+    ) -> Result<Option<(CreatedNode, QueueNode)>> {
         let client = self.client(connection)?;
         let stem = names::stem(queue, claim, self.prefix.foreign);
         let data: Vec<u8> = self.entry_data(session, slot);
         let mut _in_flight = None;
-        // A batch erases the data of the queue's node, which another application may use.
-        if slot.is_none() && self.prefix.foreign.is_none() && self.recent.contains(queue) {
-            let node =
-                || NodeChange::Create { stem: stem.clone(), data: data.clone(), queue: queue.to_owned() };
+        // Another application may use the data of its queue's node, which a batch erases, and has usually created it.
+        let prediction = if self.prefix.foreign.is_some() { Prediction::Unknown } else { prediction };
+        let is_new = prediction == Prediction::Missing;
+        if slot.is_none() && prediction != Prediction::Unknown {
+            let node = || NodeChange::Create {
+                stem: stem.clone(),
+                data: data.clone(),
+                queue: queue.to_owned(),
+                is_new,
+            };
             match session.change_batched(connection, claim.key(), node).await {
                 Ok(changed) => {
-                    self.recent.add(queue);
                     let created = changed.map_err(|error| self.classify(error))?;
-                    return Ok(OptionFuture::from(created).await);
+                    let node = if is_new { QueueNode::Created } else { QueueNode::Existed };
+                    return Ok(OptionFuture::from(created).await.zip(Some(node)));
                 }
                 Err(in_flight) => _in_flight = Some(in_flight),
             }
@@ -151,7 +163,6 @@ impl ZkStore {
                 (created, listing, slot_check)
             });
             let (node, sequence) = connection.response(created).await?;
-            self.recent.add(queue);
             let snapshot = async {
                 let children = connection.children(queue, listing).await?;
                 let is_open = match slot_check.or_else(check_slot) {
@@ -162,7 +173,7 @@ impl ZkStore {
             };
             Ok::<_, ZkError>(CreatedNode { path: format!("{stem}{sequence}"), snapshot: snapshot.await })
         };
-        self.create_in(connection, &client, queue, create).await
+        self.create_in(connection, &client, queue, is_new, create).await
     }
 
     /// Returns the entry for a new node, together with its fencing token and the state of its queue. If the node is
@@ -172,6 +183,7 @@ impl ZkStore {
         connection: &Connection,
         queue: &str,
         created: CreatedNode,
+        node: QueueNode,
         slot: Option<OpenSlot>,
     ) -> Result<(QueueEntry, FencingToken, Snapshot)> {
         let CreatedNode { path, snapshot } = created;
@@ -197,8 +209,11 @@ impl ZkStore {
             let message = "the server did not return the node's transaction ID; use ZooKeeper 3.5.3 or newer";
             Error::new(ErrorKind::Unsupported, message).with_source(error)
         })?;
-        let entry =
-            QueueEntry { foreign: self.prefix.foreign, ..QueueEntry::new(queue.to_owned(), name, slot) };
+        let entry = QueueEntry {
+            foreign: self.prefix.foreign,
+            created_queue: node == QueueNode::Created,
+            ..QueueEntry::new(queue.to_owned(), name, slot)
+        };
         Ok((entry, FencingToken::new(token), snapshot))
     }
 

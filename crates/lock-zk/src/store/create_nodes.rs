@@ -11,31 +11,44 @@ use crate::{
     store::ZkStore,
 };
 
+/// The outcome of creating the node of a queue.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum QueueNode {
+    Created,
+    Existed,
+    /// The queue is in a slot that was never open here, and only a mover creates the node of a slot.
+    NoSlot,
+}
+
 impl ZkStore {
     /// Runs `create`, which adds a node to `queue`, and creates the queue if necessary. Returns `None` if
-    /// [that isn't possible](Self::create_queue).
+    /// [that isn't possible](QueueNode::NoSlot). If the queue probably `is_new`, this doesn't wait to find that out.
     pub(crate) async fn create_in<T, F: RequestFuture<T>>(
         &self,
         connection: &Connection,
         client: &Client,
         queue: &str,
+        is_new: bool,
         create: impl Fn() -> F,
-    ) -> Result<Option<T>> {
-        let mut created = create().await;
+    ) -> Result<Option<(T, QueueNode)>> {
+        let mut created = if is_new { Err(ZkError::NoNode) } else { create().await };
+        let mut node = QueueNode::Existed;
         while matches!(created, Err(ZkError::NoNode)) {
             // The requests are pipelined, because the servers can remove the empty queue during a slow round trip.
             let both = join(self.create_queue(connection, client, queue), async { create().await });
             let (has_queue, retried) = Box::pin(both).await;
-            if matches!(retried, Err(ZkError::NoNode)) && !has_queue? {
+            if matches!(has_queue, Ok(QueueNode::Created)) {
+                node = QueueNode::Created;
+            }
+            if matches!(retried, Err(ZkError::NoNode)) && has_queue? == QueueNode::NoSlot {
                 return Ok(None);
             }
             created = retried;
         }
-        created.map(Some).map_err(|error| self.classify(error))
+        created.map(|created| Some((created, node))).map_err(|error| self.classify(error))
     }
 
-    /// Creates the node of a queue. Returns `false` if the queue is in a slot that was never open here, because only a
-    /// mover creates the node of a slot.
+    /// Creates the node of a queue.
     ///
     /// Servers only remove an empty container if it has had a child, and the caller may crash before it adds one. The
     /// same transaction therefore creates and deletes a dummy child.
@@ -44,7 +57,7 @@ impl ZkStore {
         connection: &Connection,
         client: &Client,
         queue: &str,
-    ) -> Result<bool> {
+    ) -> Result<QueueNode> {
         let container = CreateMode::Container.with_acls(self.ensemble.acls());
         let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
         let (mode, base) = match self.prefix.foreign {
@@ -61,8 +74,9 @@ impl ZkStore {
                 changes.add_delete(&first, None)
             });
             match created.await.map_err(|error| self.classify(error).without_effect())? {
-                None | Some((0, ZkError::NodeExists)) => return Ok(true),
-                Some((0, ZkError::NoNode)) if self.prefix.is_by_slot() => return Ok(false),
+                None => return Ok(QueueNode::Created),
+                Some((0, ZkError::NodeExists)) => return Ok(QueueNode::Existed),
+                Some((0, ZkError::NoNode)) if self.prefix.is_by_slot() => return Ok(QueueNode::NoSlot),
                 Some((0, ZkError::NoNode)) => {
                     self.create_with_parents(connection, client, base, mode).await?;
                 }

@@ -17,6 +17,10 @@ use crate::{
 pub struct QueueEntry {
     pub(crate) queue: String,
     pub(crate) name: EntryName,
+    /// Whether the node of the queue was created for this entry.
+    pub(super) created_queue: bool,
+    /// The same for the node of a permit's semaphore.
+    pub(crate) created_semaphore: bool,
     pub(super) foreign: Option<Protocol>,
     /// The slot that must be open when the entry reaches the front. This is `None` without sharding, and for an adopted
     /// lock.
@@ -33,7 +37,17 @@ pub struct QueueEntry {
 impl QueueEntry {
     pub(crate) fn new(queue: String, name: EntryName, slot: Option<OpenSlot>) -> Self {
         let (watch, ahead_of_predecessor, marker) = Default::default();
-        Self { queue, name, foreign: None, slot, watch, ahead_of_predecessor, marker }
+        Self {
+            queue,
+            name,
+            created_queue: false,
+            created_semaphore: false,
+            foreign: None,
+            slot,
+            watch,
+            ahead_of_predecessor,
+            marker,
+        }
     }
 
     pub(crate) fn path(&self) -> String {

@@ -29,6 +29,7 @@ impl ZkStore {
             let placeholder = format!("{}/{}", entry.queue, names::placeholder(entry.name.as_str()));
             self.delete(connection, &placeholder).await?;
         }
+        self.left_queue(connection, &entry.queue, entry.created_queue);
         Ok(released)
     }
 
@@ -52,6 +53,7 @@ impl ZkStore {
         for child in children.iter().filter(|child| names::is_created_by(child, claim.owner())) {
             let path = format!("{queue}/{child}");
             released = self.delete_batched(session, connection, claim.key(), path).await?;
+            self.left_queue(connection, &queue, names::may_start_queue(child));
         }
         Ok(released)
     }

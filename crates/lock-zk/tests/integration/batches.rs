@@ -46,6 +46,36 @@ async fn known_queues() -> Result<(ZooKeeper, ZkLocker)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_keys_are_batched_and_their_queues_deleted() -> Result<()> {
+    let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
+    let (locks, other) =
+        tokio::try_join!(locker(zookeeper.address(), LONG_TTL), locker(zookeeper.address(), LONG_TTL))?;
+    let operator = operator(&zookeeper).await?;
+    do_run(&locks, "job", "1").await;
+    let token = locks.with_lock("first", async |guard| anyhow::Ok(guard.fencing_token())).await?;
+    // This queue is in use when its creator tries to delete it together with the others.
+    locks.lock(KEY).await?.release().await?;
+    let held = other.lock(KEY).await?;
+    let (guards, acquires) = count_transactions(&zookeeper, lock_all(&locks)).await?;
+    ensure!(acquires < i64::try_from(CLAIMS / 4)?, "{acquires} transactions to acquire");
+    release_all(guards).await?;
+    for round in 0..20 {
+        locks.lock_all(keys().map(|key| format!("{key}/{round}"))).await?.release().await?;
+    }
+    let nodes = async |limit: usize| {
+        let nodes = operator.list_children("/lock").await?;
+        ensure!(nodes.len() <= limit, "{} nodes, such as {}", nodes.len(), nodes[0]);
+        Ok(())
+    };
+    eventually("most queues to be deleted", HANG_TIMEOUT.get(), || nodes(2000)).await;
+    locks.close().await;
+    eventually("only the held queue and the run history", HANG_TIMEOUT.get(), || nodes(2)).await;
+    held.verify().await?;
+    ensure!(other.last_run("job").await?.is_some() && other.lock("first").await?.fencing_token() > token);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_locks_cost_few_transactions() -> Result<()> {
     let (zookeeper, locks) = known_queues().await?;
     let limit = i64::try_from(CLAIMS / 4)?;
@@ -55,7 +85,7 @@ async fn many_locks_cost_few_transactions() -> Result<()> {
         acquires < limit && releases < limit,
         "{acquires} transactions to acquire, {releases} to release"
     );
-    // A batch is atomic, and a new key has no queue yet.
+    // A batch is atomic, so it must create the queues of the new keys.
     let mixed =
         keys().enumerate().map(|(number, key)| if number % 50 == 9 { format!("new{key}") } else { key });
     let mixed = async { Ok(try_join_all(mixed.map(async |key| locks.lock(&key).await)).await?) };
