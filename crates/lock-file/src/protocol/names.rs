@@ -18,6 +18,9 @@ const READABLE_PREFIX_LEN: usize = 60;
 /// The suffix of every lock file. It also turns the keys `.` and `..` into ordinary file names.
 pub(crate) const SUFFIX: &str = ".lock";
 
+/// The name of the file whose token is at least that of every removed lock file. No key has a file of this name.
+pub(crate) const FLOOR: &str = "~floor";
+
 /// Returns the name of the lock file for `key`.
 ///
 /// Different keys have different names, even on a file system that ignores case or normalizes Unicode: all bytes are

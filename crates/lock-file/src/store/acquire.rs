@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, process, sync::Arc};
 
-use lock_core::{Error, ErrorKind, FencingToken, Key, LockGuard, Result};
+use lock_core::{Error, ErrorKind, FencingToken, Key, LockGuard, Result, backend::BootInstant};
 
 use crate::{
     error::{closed, io_error},
@@ -10,7 +10,10 @@ use crate::{
         names,
         record::{Owner, State},
     },
-    store::{Files, gate, readers, release::FileHold},
+    store::{
+        Files, gate, readers,
+        release::{CHECK_INTERVAL, FileHold},
+    },
     sys::{
         lock_file::{LockFile, Mode},
         ofd_locks,
@@ -54,6 +57,10 @@ impl Files {
             // This must be checked after locking. If the file has been deleted since it was opened, other clients lock
             // a new file, and a lock on this one doesn't exclude them.
             if !file.is_at_path().map_err(|error| io_error(error, &path))? {
+                // A sweep empties a file before it removes it.
+                if !file.file().metadata().is_ok_and(|file| file.len() == 0) {
+                    self.deleted.insert(key.clone(), (), BootInstant::now().after(2 * CHECK_INTERVAL));
+                }
                 continue;
             }
             if !locked {
@@ -61,6 +68,9 @@ impl Files {
             }
             let token = self.record_holder(&file, key, mode).inspect_err(|_| file.unlock())?;
             self.directory_lock.refresh(&self.directory);
+            if file.was_empty() {
+                self.sweeper.on_new_file(&self.directory);
+            }
             let hold = FileHold::new(key.clone(), token, file, mode, Arc::clone(&self.directory_lock));
             return Ok(Ok(LockGuard::new(Arc::new(hold))));
         }

@@ -7,6 +7,7 @@ mod gate;
 pub(crate) mod readers;
 mod release;
 mod run_history;
+mod sweep;
 mod wait;
 
 use std::{
@@ -19,14 +20,19 @@ use std::{
 use lock_core::{
     Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
     backend::{
-        Backend, Cleanups, Inspector, Keys, LocalWaiters, RetryPolicy, WaitingBackend, background_runtime,
+        Backend, Cleanups, ExpiringMap, Inspector, Keys, LocalWaiters, RetryPolicy, WaitingBackend,
+        background_runtime,
     },
 };
 use tokio::{runtime::Handle, sync::watch};
 
 use crate::{
     protocol::{names::file_name, record::Owner},
-    sys::{cleaners::DirectoryLock, delegation::Principal, directory, lock_file::Mode, notify::Watcher},
+    store::sweep::Sweeper,
+    sys::{
+        cleaners::DirectoryLock, delegation::Principal, directory, lock_file::Mode, notify::Watcher,
+        ofd_locks,
+    },
 };
 
 pub(crate) const CAPABILITIES: Capabilities = Capabilities::new(
@@ -60,6 +66,9 @@ struct Files {
     is_own_pid: bool,
     is_inspect_only: bool,
     has_recovery_pause: bool,
+    /// The keys whose files an attempt has just found deleted, other than by a sweep. Their holders may not know yet.
+    deleted: ExpiringMap<Key, ()>,
+    sweeper: Sweeper,
     /// The process on whose behalf locks are acquired, unless that is this process.
     principal: Option<Principal>,
     closed: watch::Sender<bool>,
@@ -87,6 +96,8 @@ impl FileBackend {
             owner: Owner::new(identity),
             is_inspect_only,
             has_recovery_pause: options.has_recovery_pause(),
+            deleted: ExpiringMap::default(),
+            sweeper: Sweeper::new(),
             principal,
             closed: watch::Sender::new(false),
             watcher: OnceLock::new(),
@@ -105,7 +116,15 @@ impl FileBackend {
     }
 
     pub(crate) fn try_now(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
-        Ok(self.files.try_acquire(key, mode, None)?.ok())
+        let file = match self.files.try_acquire(key, mode, None)? {
+            Ok(guard) => return Ok(Some(guard)),
+            Err(file) => file,
+        };
+        // A sweep may have had the file locked, which must not make a free key look held.
+        if ofd_locks::is_marked(file.file()) || !sweep::wait_for_removal(&self.files.directory) {
+            return Ok(None);
+        }
+        Ok(self.files.try_acquire(key, mode, Some(file))?.ok())
     }
 
     /// Like [`try_now`](Self::try_now), but doesn't lose to the task of a cancelled waiter.

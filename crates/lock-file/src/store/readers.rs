@@ -4,8 +4,7 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::Path,
-    thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use lock_core::{FencingToken, Key, Result};
@@ -33,7 +32,7 @@ const RECORDS_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 /// only larger because of the clock, unless a later reader stores one.
 pub(crate) fn record_holder(file: &LockFile, owner: &Owner, long_key: Option<&Key>) -> Result<FencingToken> {
     let records = LockFile::open(&sibling(file.path(), "readers"))?;
-    let token = if lock_records(&records)? {
+    let token = if records.lock_within(Mode::Exclusive, RECORDS_LOCK_TIMEOUT)? {
         let result: Result<FencingToken> = file.record_holder(State::Read, owner, long_key);
         records.unlock();
         result?
@@ -58,18 +57,6 @@ fn unstored_token(file: &LockFile) -> Result<FencingToken> {
         if token == file.next_token(State::Read, now)? {
             return Ok(token);
         }
-    }
-}
-
-fn lock_records(records: &LockFile) -> Result<bool> {
-    let start = Instant::now();
-    loop {
-        let is_last_attempt = start.elapsed() >= RECORDS_LOCK_TIMEOUT;
-        let is_locked = records.lock(Mode::Exclusive)?;
-        if is_locked || is_last_attempt {
-            return Ok(is_locked);
-        }
-        thread::yield_now();
     }
 }
 

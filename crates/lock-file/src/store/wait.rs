@@ -12,7 +12,7 @@ use crate::{
     error::closed,
     store::{FileBackend, Files, gate::Gate, release::CHECK_INTERVAL},
     sys::{
-        lock_file::{FileId, LockFile, Mode},
+        lock_file::{LockFile, Mode},
         notify::{Watch, Watcher},
     },
 };
@@ -88,13 +88,10 @@ impl Files {
         let mut interval = MIN_POLL_INTERVAL;
         // If this writer gives up, closing its lock file wakes the readers. By then, the gate has been dropped.
         let mut gate: Option<Gate> = (mode == Mode::Exclusive).then(|| Gate::of(&self.path_of(key)));
-        let mut first_file: Option<FileId> = None;
         loop {
-            first_file = first_file.or(busy_file.as_ref().map(LockFile::identity));
             let file = match self.try_acquire(key, mode, busy_file.take())? {
                 Ok(guard) => {
-                    let is_replaced = |file: FileId| !file.is_at(&self.path_of(key)).unwrap_or(true);
-                    if self.has_recovery_pause && first_file.is_some_and(is_replaced) {
+                    if self.has_recovery_pause && self.deleted.contains_unexpired(key) {
                         // The holder of the old file needs time to notice. The guard keeps other clients out meanwhile.
                         time::sleep(2 * CHECK_INTERVAL).await;
                     }

@@ -3,9 +3,10 @@
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
     io,
-    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
-    time::SystemTime,
+    thread,
+    time::{Duration, Instant, SystemTime},
 };
 
 use lock_core::{Error, ErrorKind, FencingToken, Key, Result};
@@ -16,7 +17,10 @@ use rustix::{
 
 use crate::{
     error::io_error,
-    protocol::record::{self, FormatError, Owner, State},
+    protocol::{
+        names::FLOOR,
+        record::{self, FormatError, Owner, State},
+    },
     sys::{
         delegation::Principal,
         directory,
@@ -34,6 +38,8 @@ pub(crate) struct LockFile {
     path: PathBuf,
     identity: FileId,
     mode: u32,
+    /// Whether the file had no record when it was opened.
+    was_empty: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +57,7 @@ impl FileId {
         Self(metadata.dev(), metadata.ino())
     }
 
-    pub(crate) fn is_at(self, path: &Path) -> io::Result<bool> {
+    fn is_at(self, path: &Path) -> io::Result<bool> {
         match fs::symlink_metadata(path) {
             Ok(metadata) => Ok(Self::of(&metadata) == self),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -83,7 +89,13 @@ impl LockFile {
         if !metadata.is_file() {
             return Err(format_error(path, FormatError::NotALockFile));
         }
-        Ok(Self { file, path: path.to_owned(), identity: FileId::of(&metadata), mode: metadata.mode() })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+            identity: FileId::of(&metadata),
+            mode: metadata.mode(),
+            was_empty: metadata.len() == 0,
+        })
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -96,6 +108,10 @@ impl LockFile {
 
     pub(crate) fn identity(&self) -> FileId {
         self.identity
+    }
+
+    pub(crate) fn was_empty(&self) -> bool {
+        self.was_empty
     }
 
     /// Returns whether other clients still find this file at its path.
@@ -113,6 +129,19 @@ impl LockFile {
             Ok(()) => Ok(true),
             Err(Errno::WOULDBLOCK) => Ok(false),
             Err(error) => Err(io_error(error, &self.path)),
+        }
+    }
+
+    /// Like [`lock`](Self::lock), but blocks the thread for up to `timeout`. This is for locks that are held briefly.
+    pub(crate) fn lock_within(&self, mode: Mode, timeout: Duration) -> Result<bool> {
+        let start = Instant::now();
+        loop {
+            let is_last_attempt = start.elapsed() >= timeout;
+            let is_locked = self.lock(mode)?;
+            if is_locked || is_last_attempt {
+                return Ok(is_locked);
+            }
+            thread::yield_now();
         }
     }
 
@@ -136,10 +165,11 @@ impl LockFile {
 
     /// Returns a token that is larger than those of all earlier locks that conflict with a lock in `state`.
     pub(crate) fn next_token(&self, state: State, now: SystemTime) -> Result<FencingToken> {
-        let mut buffer: [u8; 512] = [0; 512];
-        let len: usize = self.file.read_at(&mut buffer, 0).map_err(|error| io_error(error, &self.path))?;
-        let last: u64 = record::token(&buffer[..len]).map_err(|problem| format_error(&self.path, problem))?;
-        let may_repeat = state == State::Read && record::is_read(&buffer[..len]);
+        let (mut last, is_read): (u64, bool) = self.read_token()?;
+        if last == 0 {
+            last = self.read_floor()?;
+        }
+        let may_repeat = state == State::Read && is_read;
         // The last token is missing if the directory was emptied, as at boot, or if a power failure lost the write. The
         // clock is still ahead of all earlier tokens, because they were derived from its earlier readings.
         let clock = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
@@ -152,6 +182,38 @@ impl LockFile {
             return Err(Error::new(ErrorKind::Unexpected, message).without_effect());
         }
         Ok(FencingToken::new(token))
+    }
+
+    /// Returns the token in the record, or zero if there is none.
+    pub(crate) fn last_token(&self) -> Result<u64> {
+        Ok(self.read_token()?.0)
+    }
+
+    /// Returns the last token, and whether it was issued to a reader.
+    fn read_token(&self) -> Result<(u64, bool)> {
+        let mut buffer: [u8; 512] = [0; 512];
+        let len: usize = self.file.read_at(&mut buffer, 0).map_err(|error| io_error(error, &self.path))?;
+        let last: u64 = record::token(&buffer[..len]).map_err(|problem| format_error(&self.path, problem))?;
+        Ok((last, record::is_read(&buffer[..len])))
+    }
+
+    /// Stores `token` without a holder, unless the file has a larger one. The caller must have locked the file.
+    pub(crate) fn raise_token(&self, token: u64) -> Result<()> {
+        if token <= self.last_token()? {
+            return Ok(());
+        }
+        self.file.write_all_at(&record::of_token(token), 0).map_err(|error| io_error(error, &self.path))
+    }
+
+    /// Reads the floor of this file's directory until two reads agree, because a sweep may be overwriting it.
+    fn read_floor(&self) -> Result<u64> {
+        let Some(floor) = Self::open_existing(&self.path.with_file_name(FLOOR))? else { return Ok(0) };
+        loop {
+            let token = floor.last_token()?;
+            if token == floor.last_token()? {
+                return Ok(token);
+            }
+        }
     }
 
     /// Sends a handle to the process on whose behalf the lock was acquired.
@@ -199,6 +261,12 @@ fn create(path: &Path) -> Result<io::Result<File>> {
     let directory = directory::prepare(path.parent().expect("a lock file is in a directory"))?;
     Ok(TempFile::create(&directory).and_then(|TempFile { file, name }| {
         let _ = deny_read_only_access(&file, file.metadata()?.mode());
+        // Every client reads the floor, whoever has created it. Only root can change a file's owner.
+        if path.ends_with(FLOOR) {
+            let directory = fs::metadata(&directory)?;
+            let _ = fchown(&file, None, Some(directory.gid()));
+            let _ = fchown(&file, Some(directory.uid()), None);
+        }
         match name.link(path) {
             // Reopen it under its final name, which tools such as `lslocks` show. It may already have been deleted.
             Ok(()) => open_read_write(path).or(Ok(file)),

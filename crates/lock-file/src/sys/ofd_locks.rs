@@ -52,6 +52,11 @@ pub(crate) fn clear(file: &File) {
     let _ = system::unlock(file, 0..2 << SLOT_BITS);
 }
 
+/// Returns whether `file` has a holder that has set a mark.
+pub(crate) fn is_marked(file: &File) -> bool {
+    system::find(file, 0..2 << SLOT_BITS).is_some()
+}
+
 /// Returns the marks of all holders of `file`.
 pub(crate) fn list(file: &File) -> Vec<Mark> {
     let mut marks: Vec<Mark> = Vec::new();

@@ -12,6 +12,7 @@ mod admin;
 mod files;
 mod processes;
 mod shared;
+mod sweep;
 
 const KEY: &str = "orders/42";
 
