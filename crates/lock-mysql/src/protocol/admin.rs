@@ -17,21 +17,26 @@ pub(crate) enum Rows<'a> {
     After(&'a str),
 }
 
-/// The result of [`holders`]: the ID, name, owner, token, remaining lease, number of waiters, and identity.
-pub(crate) type HolderColumns = (String, String, String, u64, i64, usize, Option<String>);
+/// The result of [`holders`]: the ID, name, owner, token, remaining lease, number of waiters, identity, and the
+/// position in the page.
+pub(crate) type HolderColumns = (String, String, String, u64, i64, usize, Option<String>, usize);
 
-/// Reads one page of `rows`, including those of free keys and of other prefixes.
+/// Reads one page of `rows`, under any prefix. Of many rows, it only returns held keys and the last of a full page.
 pub(crate) fn holders(rows: &Rows) -> String {
-    let is_wanted = match rows {
-        Rows::Only(id) => format!("id = {id}"),
-        Rows::After(id) => format!("id > UNHEX({})", Hex(id)),
-    };
-    format!(
-        "SELECT {TAG} HEX(id), name, owner, token, expires - {NOW}, LENGTH(RTRIM(queue)) DIV {ENTRY_LEN}, client \
-         FROM lock_lease \
-         WHERE {is_wanted} \
-         ORDER BY id LIMIT {PAGE_SIZE}"
-    )
+    let columns = format!(
+        "HEX(id) AS hex_id, name, owner, token, expires - {NOW} AS free_in, \
+         LENGTH(RTRIM(queue)) DIV {ENTRY_LEN} AS waiting, client"
+    );
+    match rows {
+        Rows::Only(id) => format!("SELECT {TAG} {columns}, 1 FROM lock_lease WHERE id = {id}"),
+        Rows::After(id) => format!(
+            "SELECT {TAG} * FROM (SELECT page.*, ROW_NUMBER() OVER (ORDER BY hex_id) AS number FROM ( \
+               SELECT {columns} FROM lock_lease WHERE id > UNHEX({}) ORDER BY id LIMIT {PAGE_SIZE} \
+             ) AS page) AS numbered \
+             WHERE free_in >= 0 OR number = {PAGE_SIZE}",
+            Hex(id)
+        ),
+    }
 }
 
 /// Takes the key from `holder` if it still has it, and stores `eviction`.

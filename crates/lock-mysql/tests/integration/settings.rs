@@ -50,3 +50,19 @@ async fn no_collation_applies_to_keys() -> Result<()> {
     assert_eq!(holders.iter().filter(|holder| keys.contains(&holder.key.as_str())).count(), keys.len());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listing_continues_after_pages_of_free_keys() -> Result<()> {
+    let server = Mysql::start()?;
+    let locks = connect(&server.url()).await?;
+    locks.lock_all((0..2100).map(|number| format!("free/{number}"))).await?.release().await?;
+    let guards = hold_many(&locks, 20).await?;
+    let mut page = locks.holders(None).await?;
+    let (mut listed, mut pages) = (page.holders.len(), 1);
+    while let Some(next) = &page.next {
+        page = locks.holders(Some(next)).await?;
+        (listed, pages) = (listed + page.holders.len(), pages + 1);
+    }
+    assert_eq!((listed, pages), (guards.len(), 3));
+    Ok(())
+}
