@@ -105,7 +105,7 @@ impl ScriptBatch {
         let text = text.replace("-- include the scripts\n", &functions);
         // A precondition costs the server as much as a short script, so it is checked once for the whole batch.
         let precondition = [&acquire, &release].map(|script| script.parts().0).concat();
-        let script = Script::new(precondition + &text).gated(Purpose::Grant);
+        let script = Script::from_parts(&precondition, &text).gated(Purpose::Grant);
         let is_preloaded = acquire.is_preloaded || release.is_preloaded;
         let script = if is_preloaded { script.preloaded() } else { script };
         Self { script, acquire, release, arrange }

@@ -182,7 +182,11 @@ impl Connection {
     /// Cancel safe.
     pub async fn preload(&self, script: &Script) -> RedisResult<()> {
         let preload = async |script: &Script| {
-            let [load, evaluate] = self.version_of(script).load_commands();
+            let script = self.version_of(script);
+            if self.knows(script).await? {
+                return Ok(());
+            }
+            let [load, evaluate] = script.load_commands();
             let result = match self.query::<Value>(&load).await {
                 Err(error) if !error.is_io_error() => self.query(&evaluate).await,
                 loaded => loaded,
@@ -194,6 +198,14 @@ impl Connection {
                 tokio::try_join!(preload(script), preload(&collector.batch.script)).map(|_| ())
             }
             _ => preload(script).await,
+        }
+    }
+
+    /// Returns whether the server has `script`, by running it without keys. `SCRIPT EXISTS` would need a permission.
+    async fn knows(&self, script: &Script) -> RedisResult<bool> {
+        match self.query::<Value>(redis::cmd("EVALSHA").arg(script.digest()).arg(0)).await {
+            Err(error) if error.is_io_error() => Err(error),
+            result => Ok(result.is_ok()),
         }
     }
 
@@ -215,6 +227,9 @@ impl Connection {
 
     /// Loads the scripts into the server, so that the first acquire needs no second round trip.
     ///
+    /// An empty script that is named after all of them shows that an earlier connection has done that. If one of them
+    /// is missing anyway, the first request that needs it sends it.
+    ///
     /// A denied request is not an error, because a user without this permission only needs the extra round trip.
     ///
     /// # Errors
@@ -225,13 +240,23 @@ impl Connection {
     ///
     /// Cancel safe.
     pub async fn load(&self, scripts: &[&Script]) -> RedisResult<()> {
-        let load = |script: &&Script| {
-            let [load, _] = self.version_of(script).load_commands();
-            async move { self.query::<Value>(&load).await }
-        };
+        if scripts.is_empty() {
+            return Ok(());
+        }
+        let digests: Vec<&str> = scripts.iter().map(|script| self.version_of(script).digest()).collect();
+        let marker = Script::new(format!("-- script: lock-redis/loaded\n-- {}\nreturn 1", digests.join(" ")));
+        if self.knows(&marker).await? {
+            return Ok(());
+        }
+        // The marker is stored with `EVAL`, so that a user who isn't allowed to load scripts doesn't try every time.
+        let [_, store_marker] = marker.load_commands();
+        let loads =
+            scripts.iter().map(|script| self.version_of(script).load_commands()).map(|[load, _]| load);
+        let commands: Vec<Cmd> = loads.chain([store_marker]).collect();
         // The library's connection to a cluster may hang if several of these requests are sent together.
-        let concurrency = if self.to_one_server().is_some() { scripts.len().max(1) } else { 1 };
-        let loaded: Vec<_> = stream::iter(scripts).map(load).buffered(concurrency).collect().await;
+        let concurrency = if self.to_one_server().is_some() { commands.len() } else { 1 };
+        let requests: Vec<_> = commands.iter().map(|command| self.query::<Value>(command)).collect();
+        let loaded: Vec<_> = stream::iter(requests).buffered(concurrency).collect().await;
         match loaded.into_iter().filter_map(Result::err).find(redis::RedisError::is_io_error) {
             Some(error) => Err(error),
             None => Ok(()),

@@ -120,8 +120,12 @@ impl Script {
         let command: Vec<_> = read_validated.iter().map(|part| lua_string(part)).collect();
         let precondition = include_str!("../../scripts/require_handshake.lua")
             .replace("READ_VALIDATED", &command.join(", "));
-        let precondition_len = precondition.len();
-        Self { precondition_len, purpose: self.purpose, ..Self::new(precondition + &self.text).preloaded() }
+        Self { purpose: self.purpose, ..Self::from_parts(&precondition, &self.text).preloaded() }
+    }
+
+    /// The reverse of [`parts`](Self::parts).
+    pub(crate) fn from_parts(precondition: &str, body: &str) -> Self {
+        Self { precondition_len: precondition.len(), ..Self::new([precondition, body].concat()) }
     }
 
     /// Returns the source, exactly as it is sent to the server.

@@ -50,3 +50,19 @@ async fn key_without_a_ttl_is_not_polled() -> Result<()> {
     guard.release().await?;
     Ok(served(waiter).await.release().await?)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_does_not_upload_scripts_that_the_servers_have() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let sent = || cluster.proxies.iter().map(|proxy| proxy.bytes(test_cluster::Direction::ToServer));
+    // A locker only waits for a majority, so the first ones may leave a server without its scripts.
+    lock_conformance::eventually("a connection without scripts", HANG_TIMEOUT.get(), || async {
+        let before: Vec<u64> = sent().collect();
+        cycle(&cluster.locker(short_timeouts()).await?).await?;
+        let most = sent().zip(before).map(|(after, before)| after - before).max();
+        ensure!(most < Some(10_000), "{most:?} bytes");
+        Ok(())
+    })
+    .await;
+    Ok(())
+}

@@ -93,3 +93,43 @@ async fn key_without_a_ttl_is_not_polled() -> Result<()> {
     ensure!(requests <= 4, "{requests} requests in half a second, including the cleanup");
     Ok(guard.release().await?)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_does_not_upload_scripts_that_the_server_has() -> Result<()> {
+    let (_redis, proxy, locks) = proxied(long_ttl()).await?;
+    locks.lock(KEY).await?.release().await?;
+    let before = proxy.bytes(ToServer);
+    connect(proxy.address(), long_ttl()).await?.lock(KEY).await?.release().await?;
+    let sent = proxy.bytes(ToServer) - before;
+    ensure!(sent < 10_000, "{sent} bytes");
+    Ok(())
+}
+
+/// The runtime has one thread, so no response is read before all attempts have been made.
+#[tokio::test]
+async fn lock_all_requests_free_keys_together() -> Result<()> {
+    let (_redis, proxy, locks) = proxied(long_ttl()).await?;
+    let before = proxy.requests();
+    let _guard = locks.lock_all((0..200).map(|number| format!("orders/{number}"))).await?;
+    let requests = proxy.requests() - before;
+    ensure!(requests < 50, "{requests} requests");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_to_holder_obey_the_request_limit() -> Result<()> {
+    let (_redis, proxy, locks) = proxied(long_ttl().with_request_timeout(HANG_TIMEOUT.get())).await?;
+    proxy.set(ToClient, Stall);
+    let before = proxy.requests();
+    let count = async {
+        becomes("the limit to be reached", true, || Ok(proxy.requests() - before >= 1024)).await;
+        // why: only waiting shows that no more are sent; too short a time can hide a bug, but not invent one
+        time::sleep(Duration::from_millis(200)).await;
+        let in_flight = proxy.requests() - before;
+        proxy.set(ToClient, Pass);
+        in_flight
+    };
+    let (holders, in_flight) = tokio::join!(try_join_all((0..1500).map(|_| locks.holder(KEY))), count);
+    ensure!(holders?.len() == 1500 && in_flight < 1100, "{in_flight} requests were in flight");
+    Ok(())
+}
