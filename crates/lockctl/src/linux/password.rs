@@ -16,7 +16,8 @@ use std::{
 
 use encoding_rs::UTF_8;
 use lock_any::{
-    Address, CredentialProvider, Error, ErrorKind, SecondaryAddress, lock_core::backend::command_output,
+    Address, CredentialProvider, Error, ErrorKind, SecondaryAddress, lock_core::__private::read_small_file,
+    lock_core::backend::command_output,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time;
@@ -135,8 +136,9 @@ fn can_reread(path: &Path) -> bool {
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
-    let read =
-        || fs::read(path).map_err(|error| format!("{}: cannot read the file: {error}", path.display()));
+    let read = || {
+        read_small_file(path).map_err(|error| format!("{}: cannot read the file: {error}", path.display()))
+    };
     let mut bytes = read()?;
     if bytes.is_empty() && can_reread(path) {
         thread::sleep(REWRITE_DELAY);

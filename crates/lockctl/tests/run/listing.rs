@@ -130,3 +130,14 @@ fn a_run_without_an_outcome_is_shown_as_completed() -> Result<()> {
     assert_eq!(jobs[0]["outcome"], "");
     Ok(())
 }
+
+#[test]
+fn showing_a_held_lock_does_not_scan_the_server() -> Result<()> {
+    let fixture = RedisFixture::new("point")?;
+    let _held = fixture.run("1m", RUNS_FOREVER)?;
+    fixture.redis.command(&["CONFIG", "RESETSTAT"])?;
+    fixture.assert_exit(0, ["show", &fixture.key])?;
+    let commands = fixture.redis.command(&["INFO", "commandstats"])?.text();
+    ensure!(commands.contains("cmdstat_evalsha") && !commands.contains("cmdstat_scan"), "{commands}");
+    Ok(())
+}

@@ -116,3 +116,14 @@ fn wrong_arguments_lead_to_the_right_ones() -> Result<()> {
     ensure!(fixture.assert_exit(127, ["run", "a", "echo hello"])?.1.contains("use -c"));
     Ok(())
 }
+
+#[test]
+fn an_endless_file_is_rejected() -> Result<()> {
+    let fixture = RedisFixture::new("endless")?;
+    let with_ca = fixture.url.replace("redis:", "rediss:") + "?ca=/dev/zero";
+    for flag in [["--password-file", "/dev/zero"], ["--config", "/dev/zero"], ["--at", &with_ca]] {
+        let (code, _, stderr) = crate::fixture::run(&mut fixture.lockctl(["ls"].iter().chain(&flag)))?;
+        ensure!(code != 0 && stderr.contains("limit of 16 MiB"), "{flag:?}: {code} {stderr}");
+    }
+    Ok(())
+}

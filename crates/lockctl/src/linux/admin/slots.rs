@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use lock_any::{AnyLocker, ErrorKind, Key, LockHolder, Permit, Result, lock_core::HolderPage};
+use futures_util::future::try_join_all;
+use lock_any::{AnyLocker, Capabilities, ErrorKind, Key, LockHolder, Permit, Result, lock_core::HolderPage};
 
 use super::with_retries;
 
@@ -26,11 +27,8 @@ pub(crate) fn collector_key(name: &str) -> String {
 }
 
 /// Returns the holders of the slots of `name`, in order of their slot numbers. On Redis, this scans all keys.
-pub(crate) async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder>> {
+async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder>> {
     let prefix: String = key_prefix(name.as_str());
-    if name.permit().is_some() || prefix.len() >= Key::MAX_LEN {
-        return Ok(Vec::new());
-    }
     let mut held: BTreeMap<usize, LockHolder> = BTreeMap::new();
     let mut after: Option<String> = None;
     loop {
@@ -47,14 +45,33 @@ pub(crate) async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder
     }
 }
 
-/// Like [`scan`], but if this user isn't allowed to list keys, checks the first `known` slots and some more one by one.
+/// Returns the holders among the first `count` slots of `name`, with a request for each.
+pub(crate) async fn first_holders(locks: &AnyLocker, name: &Key, count: usize) -> Result<Vec<LockHolder>> {
+    // A slot has no slots of its own, and a name can be too long for their keys.
+    let count = if name.permit().is_some() { 0 } else { count };
+    let keys = (0..count).map_while(|slot| Key::new(&key(name.as_str(), slot)).ok());
+    let holders = keys.map(async |key| with_retries(|| locks.holder(key.as_str())).await);
+    Ok(try_join_all(holders).await?.into_iter().flatten().collect())
+}
+
+/// Returns the holders of all slots of `name`. If this user isn't allowed to list keys, checks the first `known` slots
+/// and some more.
 pub(crate) async fn holders(locks: &AnyLocker, name: &Key, known: usize) -> Result<Vec<LockHolder>> {
+    let Capabilities { max_permits: max_slots, secondary, .. } = locks.capabilities();
+    if name.permit().is_some() || key_prefix(name.as_str()).len() >= Key::MAX_LEN {
+        return Ok(Vec::new());
+    }
+    // On most of these backends, a listing reads every key that was ever used. A secondary lock only lowers the limit
+    // of this client.
+    if max_slots <= Permit::MAX_SLOTS && !secondary {
+        return first_holders(locks, name, max_slots).await;
+    }
     match scan(locks, name).await {
         Err(error) if error.kind() == ErrorKind::Auth => {
-            let count = (known + Permit::MAX_SLOTS).min(locks.capabilities().max_permits);
+            let count = (known + Permit::MAX_SLOTS).min(max_slots);
             // Only the warnings of the lock crates are printed.
             tracing::warn!(target: "lock_slots", "only the first {count} slots were checked: {error}");
-            locks.permits(name.as_str(), count).holders().await
+            first_holders(locks, name, count).await
         }
         result => result,
     }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use lock_any::{AnyLocker, Identity, RunHistory, RunRecord};
 use serde::Serialize;
 use tokio::time;
@@ -20,6 +21,9 @@ use crate::linux::{
     },
     run_outcome::{STARTED, describe, is_failure},
 };
+
+/// How many histories are read concurrently. Every backend allows this many requests in flight.
+const MAX_READS: usize = 32;
 
 const HEADINGS: [&str; 8] =
     ["KEY", "LAST RUN", "OUTCOME", "MACHINE", "ENDED", "TOOK", "NEXT DUE", "FAILED SINCE"];
@@ -58,11 +62,8 @@ pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
         return Ok(0);
     }
     let histories = admin::with_history(&server, &also, &keys, Access::Inspect, async |jobs, secondary| {
-        let mut histories = Vec::new();
-        for index in 0..keys.len() {
-            histories.push(read(jobs, secondary, index, every).await?);
-        }
-        Ok(histories)
+        let reads = stream::iter(0..keys.len()).map(|index| read(jobs, secondary, index, every));
+        Ok(reads.buffered(MAX_READS).try_collect::<Vec<History>>().await?)
     })?;
     // Without a lock table, nothing has run.
     let histories = histories.unwrap_or_else(|| vec![History::default(); keys.len()]);

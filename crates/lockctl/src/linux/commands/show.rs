@@ -1,6 +1,6 @@
 //! `lockctl show`: prints the holder or the readers of one lock, or the slots of one semaphore.
 
-use lock_any::{Eviction, Key, LockHolder};
+use lock_any::{Eviction, Key, LockHolder, Permit};
 
 use crate::linux::{
     admin::{Access, connection::Admin, slots, with_connection, with_retries},
@@ -46,7 +46,11 @@ async fn describe(key: &Key, json: bool, locks: &Admin, settings: &Settings) -> 
         print(transactions.iter().map(|transaction| format!("  {transaction}")))?;
     }
 
-    let slots: Vec<LockHolder> = slots::holders(locks, key, 0).await?;
+    let slots: Vec<LockHolder> = match holder {
+        // The slots of a held lock are a mistake, and finding a few of them is enough to report it.
+        Some(_) => slots::first_holders(locks, key, Permit::MAX_SLOTS).await?,
+        None => slots::holders(locks, key, 0).await?,
+    };
     if holder.is_some() && !slots.is_empty() {
         Logger::DEFAULT
             .print(format_args!("warning: {key:?} is held both with and without --slots; {}", slots::ADVICE));

@@ -6,15 +6,14 @@ use std::{
     collections::BTreeMap,
     env,
     fs::{File, Metadata},
-    io::{self, Read},
-    iter,
+    io, iter,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use encoding_rs::UTF_8;
-use lock_any::{Address, Options, lock_core::backend::is_wrapping};
+use lock_any::{Address, Options, lock_core::__private::read_small, lock_core::backend::is_wrapping};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
@@ -314,10 +313,8 @@ fn without_value(message: &str) -> String {
 
 /// Returns the file's contents, and the metadata of the same file, even if it is being replaced.
 fn read_file(file: &Path) -> io::Result<(Vec<u8>, Metadata)> {
-    let mut file = File::open(file)?;
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes)?;
-    Ok((bytes, file.metadata()?))
+    let file = File::open(file)?;
+    Ok((read_small(&file)?, file.metadata()?))
 }
 
 fn config_error(message: String) -> ExitReason {

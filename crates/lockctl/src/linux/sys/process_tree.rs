@@ -11,7 +11,7 @@ use rustix::process::{
 };
 
 use super::procfs::{
-    Environment, Process, ProcessStat, all_pids, children, max_file_locks, with_descendants,
+    Environment, Process, ProcessStat, all_pids, children, descendants, max_file_locks, with_descendants,
 };
 
 /// How long a process may take to exit after SIGKILL before it counts as unkillable.
@@ -133,13 +133,26 @@ impl ProcessTree {
     /// the guard adopts an orphan at the moment when its parent dies.
     pub(crate) fn scan(&mut self) -> Survivors {
         // When the guard dies, the same process adopts the keeper and the command's orphans.
-        self.scan_with(|parent| Pid::from_raw(parent) == getppid())
+        self.scan_with(all_pids(), |parent| Pid::from_raw(parent) == getppid())
     }
 
-    fn scan_with(&mut self, adopts_orphans: impl Fn(i32) -> bool) -> Survivors {
+    /// Remembers the command's current processes while the guard is alive. This only reads the guard's descendants, so
+    /// unlike [`scan`](Self::scan), it can miss a process, and doesn't prove that the command is gone.
+    pub(crate) fn track(&mut self) {
+        let Some(guard) = self.guard else { return };
+        let known = self.seen.iter().chain(&self.inherited).chain([&guard]).map(|process| process.id);
+        let pids: HashSet<i32> = known.chain(possible_descendants(guard)).collect();
+        self.scan_with(pids.into_iter(), |_| false);
+    }
+
+    fn scan_with(
+        &mut self,
+        pids: impl Iterator<Item = i32>,
+        adopts_orphans: impl Fn(i32) -> bool,
+    ) -> Survivors {
         let own_pid = getpid().as_raw_pid();
         let entries: Vec<_> =
-            all_pids().filter_map(ProcessStat::read).filter(|entry| entry.process.id != own_pid).collect();
+            pids.filter_map(ProcessStat::read).filter(|entry| entry.process.id != own_pid).collect();
         // Drop processes that have exited, because a command may start millions over the keeper's periodic scans.
         let current: HashSet<_> = entries.iter().map(|entry| entry.process).collect();
         self.seen.retain(|process| current.contains(process) || process.is_hidden());
@@ -236,10 +249,16 @@ fn cookie_limit(cookie: &str) -> Option<u64> {
     u64::from_str_radix(cookie.strip_prefix("LOCK_HELD_")?.get(..15)?, 16).ok()
 }
 
+/// Returns the pids of the guard's descendants, or all pids if the kernel can't list them.
+fn possible_descendants(guard: Process) -> Vec<i32> {
+    // The guard always has the keeper as a child.
+    Some(descendants(guard.id)).filter(|pids| !pids.is_empty()).unwrap_or_else(|| all_pids().collect())
+}
+
 /// Returns the guard's descendants before the command is started: the keeper, and the children of a shell that replaced
 /// itself with the guard.
 pub(crate) fn inherited_children(guard: Process) -> Vec<Process> {
-    let entries: Vec<_> = all_pids().filter_map(ProcessStat::read).collect();
+    let entries: Vec<_> = possible_descendants(guard).into_iter().filter_map(ProcessStat::read).collect();
     let mut descendants = with_descendants(HashSet::from([guard.id]), &entries);
     descendants.remove(&guard.id);
     let visible =
@@ -265,7 +284,7 @@ mod tests {
         let children = [(); 4].map(start);
         let is_complete = |adopter: i32| {
             let mut tree = ProcessTree::new(Some("LOCK_HELD_OTHER=1".to_owned()));
-            tree.scan_with(|parent| parent == adopter).is_complete
+            tree.scan_with(all_pids(), |parent| parent == adopter).is_complete
         };
         let waits_for_others = (0..20).any(|_| !is_complete(i32::MAX));
         let waits_for_orphans = eventually("a scan during an exec", TIMEOUT.get(), || {
@@ -296,6 +315,23 @@ mod tests {
         assert!(found(Process { id: 1, start: u64::MAX }, Vec::new()).is_empty());
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn tracking_only_reads_the_descendants_of_the_guard() {
+        let mut shell = std::process::Command::new("sh");
+        let mut shell = shell.args(["-c", "(sleep 1000; :); :"]).process_group(0).spawn().unwrap();
+        let mut tree = ProcessTree::new(Some("LOCK_HELD_OTHER=1".to_owned()));
+        tree.adopt(Process::of(Pid::from_child(&shell)).unwrap(), []);
+        let tracked = eventually("a subshell and its child", TIMEOUT.get(), || {
+            tree.without_cookie.clear();
+            tree.track();
+            ensure!(tree.seen.len() == 2 && tree.without_cookie.len() <= 1, "{tree:?}");
+            Ok(())
+        });
+        kill_process_group(Pid::from_child(&shell), Signal::KILL).unwrap();
+        shell.wait().unwrap();
+        tracked.unwrap();
     }
 
     #[test]

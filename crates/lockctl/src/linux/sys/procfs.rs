@@ -178,9 +178,27 @@ pub(crate) fn with_descendants(mut ids: HashSet<i32>, entries: &[ProcessStat]) -
 /// Returns the children of a process, including those that `hidepid` or systemd's `ProtectProc=` hides in `/proc`.
 /// Their start times are unknown.
 pub(crate) fn children(id: i32) -> Vec<Process> {
-    let list = read(&format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
-    let ids = String::from_utf8_lossy(&list);
-    ids.split_ascii_whitespace().filter_map(|id| Some(Process { id: id.parse().ok()?, start: 0 })).collect()
+    children_of_thread(id, id).into_iter().map(|id| Process { id, start: 0 }).collect()
+}
+
+/// Returns the pids of the descendants of a process, without reading any other process. This can miss one while others
+/// are exiting, and finds none if the kernel has no `children` files.
+pub(crate) fn descendants(id: i32) -> Vec<i32> {
+    let mut found = vec![id];
+    let mut known = HashSet::from([id]);
+    let mut next = 0;
+    while let Some(&parent) = found.get(next) {
+        for thread in ids_in(&format!("/proc/{parent}/task")) {
+            found.extend(children_of_thread(parent, thread).into_iter().filter(|child| known.insert(*child)));
+        }
+        next += 1;
+    }
+    found.split_off(1)
+}
+
+fn children_of_thread(id: i32, thread: i32) -> Vec<i32> {
+    let list = read(&format!("/proc/{id}/task/{thread}/children")).unwrap_or_default();
+    String::from_utf8_lossy(&list).split_ascii_whitespace().filter_map(|id| id.parse().ok()).collect()
 }
 
 /// Returns the `RLIMIT_LOCKS` of a process, which every user can read.
@@ -193,7 +211,11 @@ pub(crate) fn max_file_locks(id: i32) -> Option<u64> {
 
 /// Returns all pids in increasing order, including those of processes that start during the iteration.
 pub(crate) fn all_pids() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    ids_in("/proc")
+}
+
+fn ids_in(directory: &str) -> impl Iterator<Item = i32> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
