@@ -49,7 +49,7 @@ pub(super) fn subjects(url: &str) -> Vec<Subject> {
     };
     let url = url.to_owned();
     vec![
-        subject("two row updates", Role::BareProtocol, BARE_PROTOCOL),
+        subject("two row writes", Role::BareProtocol, BARE_PROTOCOL),
         subject("pg_advisory_lock", Role::OtherLibrary, ADVISORY),
         subject("pg_advisory_lock and a token", Role::OtherLibrary, ADVISORY_WITH_TOKEN),
         Subject::with_pool("sqlx, PgAdvisoryLock", Role::OtherLibrary, move |tasks| {
