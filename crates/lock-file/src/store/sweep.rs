@@ -10,12 +10,14 @@
 use std::{
     fs::{self, DirEntry},
     hash::{BuildHasher, RandomState},
+    os::unix::fs::MetadataExt,
     path::Path,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
 
 use lock_core::Result;
+use rustix::process::geteuid;
 
 use crate::{
     error::io_error,
@@ -27,7 +29,7 @@ use crate::{
 const KEPT_FILES: usize = 128;
 
 /// The least number of files that a locker creates between two sweeps.
-const MIN_INTERVAL: usize = 32;
+const MIN_INTERVAL: usize = 64;
 
 /// About how many files a sweep removes at most. It blocks its thread, which may be the one that renews leases.
 const MAX_FILES: usize = 1024;
@@ -46,9 +48,10 @@ pub(super) struct Sweeper {
 }
 
 impl Sweeper {
-    /// Starts at a random point of the interval, so that processes which only create one file sweep too.
+    /// Starts at a random point, so that processes which only create one file sweep too. Chance can cause long gaps
+    /// between their sweeps, so the first interval is short.
     pub(super) fn new() -> Self {
-        let due_in = 1 + RandomState::new().hash_one(()) as usize % MIN_INTERVAL;
+        let due_in = 1 + RandomState::new().hash_one(()) as usize % (MIN_INTERVAL / 2);
         Self { due_in: due_in.into(), kept: 0.into() }
     }
 
@@ -73,7 +76,7 @@ impl Sweeper {
 
 /// Waits until a sweep has unlocked the file that it is removing. Returns `false` if `directory` was never swept.
 pub(super) fn wait_for_removal(directory: &Path) -> bool {
-    let Ok(Some(floor)) = LockFile::open_existing(&directory.join(FLOOR)) else { return false };
+    let Ok(Some(floor)) = LockFile::open_to_read(&directory.join(FLOOR)) else { return false };
     let _ = floor.lock_within(Mode::Shared, ATTEMPT_TIMEOUT);
     floor.unlock();
     true
@@ -86,6 +89,12 @@ fn sweep(directory: &Path, limit: usize) -> Result<Option<usize>> {
     let mut entries: Vec<DirEntry> = entries.map_err(|error| io_error(error, directory))?;
     let mut kept = entries.len();
     entries.retain(|entry| entry.file_name().to_str().and_then(names::key_of).is_some());
+    // In a sticky directory, other users have to remove their own files.
+    let metadata = fs::metadata(directory).map_err(|error| io_error(error, directory))?;
+    let user = geteuid().as_raw();
+    if metadata.mode() & 0o1000 != 0 && ![0, metadata.uid()].contains(&user) {
+        entries.retain(|entry| entry.metadata().is_ok_and(|file| file.uid() == user));
+    }
     if entries.len() <= KEPT_FILES {
         return Ok(Some(kept));
     }
@@ -121,15 +130,10 @@ fn remove_if_free(file: &LockFile, floor: &LockFile) -> Result<usize> {
     {
         return Ok(0);
     }
-    let token = file.last_token()?;
-    floor.raise_token(token)?;
+    floor.raise_token(file.last_token()?)?;
     // This tells a waiter that the file had no holder.
     file.file().set_len(0).map_err(|error| io_error(error, file.path()))?;
     let siblings = ["readers", "gate"].map(|extension| fs::remove_file(sibling(file.path(), extension)));
-    let removed = siblings.iter().flatten().count();
-    match fs::remove_file(file.path()) {
-        Ok(()) => Ok(removed + 1),
-        // In a sticky directory, only the file's owner can remove it, and its sweeps need the token.
-        Err(_) => file.raise_token(token).map(|()| removed),
-    }
+    fs::remove_file(file.path()).map_err(|error| io_error(error, file.path()))?;
+    Ok(1 + siblings.iter().flatten().count())
 }

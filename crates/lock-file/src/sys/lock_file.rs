@@ -83,6 +83,11 @@ impl LockFile {
         }
     }
 
+    /// Like [`open_existing`](Self::open_existing), but doesn't need write permission.
+    pub(crate) fn open_to_read(path: &Path) -> Result<Option<Self>> {
+        open_read_only(path)?.map(|file| Self::new(Ok(file), path)).transpose()
+    }
+
     fn new(result: io::Result<File>, path: &Path) -> Result<Self> {
         let result = result.and_then(|file| Ok((file.metadata()?, file)));
         let (metadata, file) = result.map_err(|error| io_error(error, path))?;
@@ -207,7 +212,7 @@ impl LockFile {
 
     /// Reads the floor of this file's directory until two reads agree, because a sweep may be overwriting it.
     fn read_floor(&self) -> Result<u64> {
-        let Some(floor) = Self::open_existing(&self.path.with_file_name(FLOOR))? else { return Ok(0) };
+        let Some(floor) = Self::open_to_read(&self.path.with_file_name(FLOOR))? else { return Ok(0) };
         loop {
             let token = floor.last_token()?;
             if token == floor.last_token()? {
@@ -260,12 +265,16 @@ fn create(path: &Path) -> Result<io::Result<File>> {
     // If the file was deleted, its directory may be gone too.
     let directory = directory::prepare(path.parent().expect("a lock file is in a directory"))?;
     Ok(TempFile::create(&directory).and_then(|TempFile { file, name }| {
-        let _ = deny_read_only_access(&file, file.metadata()?.mode());
-        // Every client reads the floor, whoever has created it. Only root can change a file's owner.
+        let mode = file.metadata()?.mode();
         if path.ends_with(FLOOR) {
+            // Every client must be able to read the floor, also if the directory is only shared with it later. The
+            // directory's users should be able to write it, even if root creates it.
+            let _ = file.set_permissions(Permissions::from_mode(mode | 0o444));
             let directory = fs::metadata(&directory)?;
             let _ = fchown(&file, None, Some(directory.gid()));
             let _ = fchown(&file, Some(directory.uid()), None);
+        } else {
+            let _ = deny_read_only_access(&file, mode);
         }
         match name.link(path) {
             // Reopen it under its final name, which tools such as `lslocks` show. It may already have been deleted.

@@ -2,6 +2,7 @@
 
 use std::{
     ops::Range,
+    os::unix::fs::MetadataExt,
     sync::atomic::{AtomicU64, Ordering::SeqCst},
     thread,
 };
@@ -48,6 +49,8 @@ async fn a_removal_loses_no_token_history_or_lock() {
     let exists = |key: &str| locks.path(key).unwrap().exists();
     assert_eq!([KEY, "job/100", "db1-backup"].map(exists), [false, false, true]);
     assert!(locks.lock(KEY).await.unwrap().fencing_token().get() > future_token);
+    let floor = fs::metadata(directory.path().join("~floor")).unwrap();
+    assert_eq!(floor.mode() & 0o444, 0o444, "a user who can't read the floor can't lock a new key");
     assert!(locks.last_run("job/100").await.unwrap().is_some());
     assert!(held.iter().all(|guard| guard.is_held()));
     for (name, text) in foreign {

@@ -11,7 +11,8 @@ use rustix::process::{
 };
 
 use super::procfs::{
-    Environment, Process, ProcessStat, all_pids, children, descendants, max_file_locks, with_descendants,
+    Environment, Process, ProcessStat, all_pids, children, children_of_all_threads, descendants,
+    max_file_locks, with_descendants,
 };
 
 /// How long a process may take to exit after SIGKILL before it counts as unkillable.
@@ -132,8 +133,22 @@ impl ProcessTree {
     /// child that existed when the scan started. Every other descendant has an ancestor among those children, because
     /// the guard adopts an orphan at the moment when its parent dies.
     pub(crate) fn scan(&mut self) -> Survivors {
+        if self.is_childless_guard() {
+            return Survivors { alive: Vec::new(), is_complete: true };
+        }
         // When the guard dies, the same process adopts the keeper and the command's orphans.
         self.scan_with(all_pids(), |parent| Pid::from_raw(parent) == getppid())
+    }
+
+    /// Returns whether this process is the guard, and only has the children from before it started the command. That
+    /// is the usual state after the command, and makes a scan unnecessary.
+    fn is_childless_guard(&self) -> bool {
+        let Some(guard) = self.guard.filter(|guard| guard.id == getpid().as_raw_pid()) else { return false };
+        let is_inherited =
+            |id| ProcessStat::read(id).is_some_and(|child| self.inherited.contains(&child.process));
+        let children: Vec<i32> = children_of_all_threads(guard.id).collect();
+        // A kernel without `children` files doesn't even list the keeper.
+        !children.is_empty() && children.into_iter().all(is_inherited)
     }
 
     /// Remembers the command's current processes while the guard is alive. This only reads the guard's descendants, so

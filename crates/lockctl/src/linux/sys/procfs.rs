@@ -188,12 +188,14 @@ pub(crate) fn descendants(id: i32) -> Vec<i32> {
     let mut known = HashSet::from([id]);
     let mut next = 0;
     while let Some(&parent) = found.get(next) {
-        for thread in ids_in(&format!("/proc/{parent}/task")) {
-            found.extend(children_of_thread(parent, thread).into_iter().filter(|child| known.insert(*child)));
-        }
+        found.extend(children_of_all_threads(parent).filter(|child| known.insert(*child)));
         next += 1;
     }
     found.split_off(1)
+}
+
+pub(crate) fn children_of_all_threads(id: i32) -> impl Iterator<Item = i32> {
+    ids_in(&format!("/proc/{id}/task")).flat_map(move |thread| children_of_thread(id, thread))
 }
 
 fn children_of_thread(id: i32, thread: i32) -> Vec<i32> {
