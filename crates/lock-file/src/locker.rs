@@ -154,7 +154,7 @@ impl FileLocker {
     }
 
     /// Returns the path of the lock file for `key`. You can use `lslocks` or `fuser` to see which process has locked
-    /// it.
+    /// it. Clients remove the files of unused keys, so the file may not exist.
     ///
     /// Never delete a lock file that may be in use, because the next client would lock a new file while the old one is
     /// still locked.

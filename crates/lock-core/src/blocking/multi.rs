@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl BlockingLocker {
-    /// Acquires the locks on all `keys` in sorted order, blocking until each one is free.
+    /// Acquires the locks on all `keys`, blocking until each one is free.
     ///
     /// # Errors
     ///

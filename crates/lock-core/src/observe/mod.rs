@@ -25,10 +25,11 @@ pub(crate) type Observers = Arc<[Arc<dyn Observer>]>;
 ///
 /// - A semaphore is reported under its name, and so is a call that uses the key of one of its permits directly.
 ///   [`acquire_many`](crate::Permits::acquire_many) is one acquire, and each of its permits ends separately.
-/// - [`lock_all`](crate::Locker::lock_all) is one acquire for each key that it keeps or waits for.
+/// - [`lock_all`](crate::Locker::lock_all) is one acquire per key. Attempts that it releases again before waiting are
+///   not reported.
 /// - [`once`](crate::Locker::once) reads the run history first. If the run is already done, there is no acquire. If
-///   that read fails the call, it is reported as a failed acquire. If the run is completed during the wait, the
-///   acquire can end as [`GivenUp`](AcquireOutcome::GivenUp).
+///   that read fails the call, it is reported as a failed acquire. If another process completes the run while this
+///   call waits, the acquire can be reported as [`GivenUp`](AcquireOutcome::GivenUp).
 /// - [`lead`](crate::Locker::lead) and [`campaign`](crate::Locker::campaign) don't return during an outage, so they
 ///   report a failed acquire about once per TTL.
 ///

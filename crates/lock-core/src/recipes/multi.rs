@@ -32,8 +32,9 @@ impl<B: WaitingBackend> Locker<B> {
     /// The call waits for the keys in sorted order, so two calls to `lock_all` cannot deadlock each other. While it
     /// waits for one key, it holds the earlier ones, and other clients have to wait for those.
     ///
-    /// To save round trips, up to 256 keys are requested from the servers concurrently. If one of them is held, the
-    /// later ones are released again before the call waits. Other clients can find those keys held in the meantime.
+    /// To save round trips, up to 256 keys are requested from the servers concurrently. If another client holds one of
+    /// them, the call releases the keys that sort after it, and then waits. Another client's `try_lock` can therefore
+    /// briefly find those keys held.
     ///
     /// You can still deadlock if you call this while holding another lock. To avoid that, acquire all keys in one call,
     /// or use [`lock_all_timeout`](Self::lock_all_timeout).
@@ -144,7 +145,8 @@ impl<B: Backend> Locker<B> {
     /// `Ok(None)` means that you hold none of the keys. It is not an error, so `?` does not catch it, and you must
     /// check the `Option`.
     ///
-    /// Each key takes its own round trip, so that of two calls with common keys, one always succeeds.
+    /// The keys are tried one by one in sorted order, which takes a round trip per key. If they were tried
+    /// concurrently, two calls could each get some of the same keys, and both fail.
     ///
     /// On `lock-kube` and `lock-object`, this can wait for one TTL for each key whose holder has crashed, like
     /// [`try_lock`](Self::try_lock).

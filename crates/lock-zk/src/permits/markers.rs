@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use futures_util::{TryFutureExt, future::join};
+use futures_util::future::join;
 use lock_core::{
     Error, ErrorKind, Key, Result,
     backend::{Claim, Effect, Entered, Position},
@@ -40,7 +40,7 @@ impl ZkStore {
                     session.tickets.start_delete(connection, ticket);
                 }
                 *entry.marker.lock() = Some(marker);
-                entry.created_semaphore = matches!(marked, Ok(Some((_, QueueNode::Created))));
+                entry.created_semaphore = marked.unwrap_or(false);
                 Ok(Entered::Queued { entry, token, position })
             }
             Ok(Entered::Busy(Effect::None)) => {
@@ -56,13 +56,14 @@ impl ZkStore {
         }
     }
 
-    async fn mark(&self, connection: &Connection, marker: &str) -> Result<Option<((), QueueNode)>> {
+    /// Creates the marker, and returns whether that also created the node of its semaphore.
+    async fn mark(&self, connection: &Connection, marker: &str) -> Result<bool> {
         let client = self.client(connection)?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let (parent, _) = marker.rsplit_once('/').expect("a marker is under the node of its semaphore");
-        let create =
-            || connection.response(connection.send(|| client.create(marker, &[], &ephemeral))).map_ok(drop);
-        self.create_in(connection, &client, parent, false, create).await
+        let create = || connection.response(connection.send(|| client.create(marker, &[], &ephemeral)));
+        let created = self.create_in(connection, &client, parent, false, create).await?;
+        Ok(matches!(created, Some((_, QueueNode::Created))))
     }
 
     pub(crate) async fn unmark(&self, connection: &Connection, marker: &str) -> Result<()> {
