@@ -38,7 +38,7 @@ pub(super) fn measure() -> Result<Vec<Line>> {
     let sizes = |directory: &Path| -> Result<Vec<u64>> {
         fs::read_dir(directory)?.map(|entry| Ok(entry?.metadata()?.blocks() / 2)).collect()
     };
-    let orders = ROUNDS * CYCLES;
+    let orders = crate::docs::cell(Some((ROUNDS * CYCLES) as f64));
     let run_flock = || {
         ensure!(
             Command::new("flock").arg(theirs.path().join("job")).arg("true").status()?.success(),
