@@ -12,7 +12,6 @@ use test_cluster::tools::workspace_root;
 
 use crate::{bench, features, locks, overload, plan::Plan, results::Skipped, table};
 use figures::Figures;
-pub(crate) use tables::cell;
 
 /// The results of the run that the documentation shows.
 const FIGURES: &str = "crates/lab/lock-bench/figures.json";

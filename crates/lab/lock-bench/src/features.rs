@@ -19,9 +19,9 @@ use test_cluster::proxy::{Behaviour, Direction};
 use tokio::runtime::Runtime;
 
 use crate::{
-    docs::cell,
     load::new_key,
     locks,
+    number::cell,
     plan::DELAY,
     setup::{Backend, Servers, TTL, start_proxies},
 };

@@ -19,6 +19,7 @@ mod features;
 mod goals;
 mod load;
 mod locks;
+mod number;
 mod overhead;
 mod overload;
 mod plan;

@@ -4,57 +4,16 @@
 //! would fill their memory. Deleting a queue is always safe: it fails unless the queue is empty, tokens are transaction
 //! IDs, and the run history is a separate node.
 
-use std::{
-    collections::HashSet,
-    mem,
-    sync::{Arc, Weak},
-};
+use std::sync::Arc;
 
 use futures_util::future::try_join_all;
-use lock_core::backend::BootInstant;
 use tokio::{task::JoinHandle, time};
 use zookeeper_client::Error as ZkError;
 
 use crate::{
     client::connection::Connection,
-    store::{ZkStore, recent_queues::RECENT_FOR},
+    store::{ZkStore, created_queues::BATCH_BYTES},
 };
-
-/// The size of the paths that one request deletes, which is far below its limit.
-const BATCH_BYTES: usize = 16 << 10;
-
-/// The queues to delete, in two generations. When the young one ends, the old one is deleted.
-///
-/// A generation ends after [`RECENT_FOR`], so that a deletion doesn't fail the batches of other processes that expect
-/// the queue to exist. If no other process shares our keys, it already ends when it fills a request.
-#[derive(Default)]
-pub(crate) struct CreatedQueues {
-    young: HashSet<String>,
-    old: HashSet<String>,
-    young_bytes: usize,
-    young_until: Option<BootInstant>,
-    /// The connection that last left a queue.
-    connection: Weak<Connection>,
-}
-
-impl CreatedQueues {
-    fn record(&mut self, queue: &str, is_ours: bool) {
-        if (self.old.remove(queue) || is_ours) && self.young.insert(queue.to_owned()) {
-            self.young_bytes += queue.len();
-        }
-    }
-
-    /// Returns the queues to delete, if the young generation has ended.
-    fn take_unused(&mut self, are_shared: impl FnOnce() -> bool) -> Option<HashSet<String>> {
-        let now = BootInstant::now();
-        let is_full = self.young_bytes >= BATCH_BYTES && !are_shared();
-        if !is_full && now < *self.young_until.get_or_insert(now.after(RECENT_FOR)) {
-            return None;
-        }
-        (self.young_bytes, self.young_until) = (0, None);
-        Some(mem::replace(&mut self.old, mem::take(&mut self.young))).filter(|old| !old.is_empty())
-    }
-}
 
 impl ZkStore {
     /// Records that this locker has left `queue`. `is_ours` means that it had created the queue for that entry.
@@ -74,9 +33,8 @@ impl ZkStore {
 
     /// Deletes the remaining queues when the locker is closed. This isn't worth a long wait for the servers.
     pub(super) async fn sweep_all(&self) {
-        let CreatedQueues { young, old, connection, .. } = mem::take(&mut *self.created.lock());
-        let Some(connection) = connection.upgrade() else { return };
-        let deletion = self.spawn_deletion(connection, young.into_iter().chain(old).collect());
+        let Some(connection) = self.created.lock().connection.upgrade() else { return };
+        let deletion = self.spawn_deletion(connection, self.created.lock().take_all());
         let timeout = self.ensemble.timing().request_timeout() / 4;
         // The caller's executor may have no timers.
         let _ = self.ensemble.runtime().spawn(async move { time::timeout(timeout, deletion).await }).await;

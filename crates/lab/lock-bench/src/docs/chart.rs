@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result};
 
-use super::figures::{BACKENDS, Figures, number};
+use super::figures::{BACKENDS, Figures};
 use crate::{
+    number::number,
     plan::Scenario,
     results::{Clients, Row},
     setup::Backend,

@@ -3,22 +3,20 @@
 use anyhow::{Context, Result, bail, ensure};
 
 use super::{
-    figures::{BACKENDS, Figures, number},
+    figures::{BACKENDS, Figures},
     page::Rows,
 };
 use crate::{
     cold,
     features::{Line, Part},
     locks::RECOMMENDED_REDIS,
+    number::{NONE, cell},
     plan::Scenario,
     results::{Clients, Row},
     setup::Backend,
     subject::Role,
     writes,
 };
-
-/// The cell for a measurement that doesn't apply.
-const NONE: &str = "–";
 
 /// Returns the rows of the table `name`.
 pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
@@ -195,10 +193,6 @@ fn bytes_written(figures: &Figures) -> Result<Rows> {
 fn metrics(figures: &Figures, columns: &[(&str, &str)]) -> Rows {
     let values = |backend| columns.iter().map(move |(case, name)| figures.metric(backend, case, name));
     BACKENDS.into_iter().filter_map(|backend| row(backend, None, values(backend))).collect()
-}
-
-pub(crate) fn cell(value: Option<f64>) -> String {
-    value.map_or_else(|| NONE.to_owned(), number)
 }
 
 /// Formats a row, unless it has no values.

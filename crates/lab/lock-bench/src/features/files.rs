@@ -12,6 +12,7 @@ use lock_file::FileLocker;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Line, ROUNDS, lockctl, median_ms, timed};
+use crate::number::number;
 
 const TMPFS: &str = "/dev/shm";
 
@@ -38,7 +39,7 @@ pub(super) fn measure() -> Result<Vec<Line>> {
     let sizes = |directory: &Path| -> Result<Vec<u64>> {
         fs::read_dir(directory)?.map(|entry| Ok(entry?.metadata()?.blocks() / 2)).collect()
     };
-    let orders = crate::docs::cell(Some((ROUNDS * CYCLES) as f64));
+    let orders = number((ROUNDS * CYCLES) as f64);
     let run_flock = || {
         ensure!(
             Command::new("flock").arg(theirs.path().join("job")).arg("true").status()?.success(),
