@@ -19,11 +19,14 @@ const TMPFS: &str = "/dev/shm";
 /// The number of cycles in each round.
 const CYCLES: usize = 20_000;
 
+/// Locks and unlocks a key.
+type Cycle<'a> = &'a dyn Fn(&str) -> Result<()>;
+
 pub(super) fn measure() -> Result<Vec<Line>> {
     let [ours, theirs] = [tempfile::tempdir_in(TMPFS)?, tempfile::tempdir_in(TMPFS)?];
     let directories: [&Path; 2] = [ours.path(), theirs.path()];
     let locks = FileLocker::open(ours.path())?;
-    let cycles: [&dyn Fn(&str) -> Result<()>; 2] =
+    let cycles: [Cycle<'_>; 2] =
         [&|key| locks.try_lock_now(key)?.map(drop).context("the key is held"), &|key| {
             Ok(flock(File::create(theirs.path().join(key))?, FlockOperation::LockExclusive)?)
         }];
