@@ -1,7 +1,7 @@
 -- script: lock-redlock/pause_left
 -- Reads how long this server's recovery pause lasts for the longest TTL in use, without starting the pause.
 --
--- KEYS[1] the state of the gate; see check_server.lua in lock-redis   ARGV[1] the server's run ID
+-- KEYS[1] the state of the gate; see check_server.lua in lock-redis-common   ARGV[1] the server's run ID
 --
 -- Returns the time in ms, or nil if the server has restarted and the next client will start the pause.
 local state = redis.call('GET', KEYS[1])

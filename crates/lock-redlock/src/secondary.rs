@@ -1,7 +1,7 @@
 //! Shares locks with other Redlock libraries.
 
 use lock_core::{Error, Options, Result, Secondary};
-use lock_redis::Target;
+use lock_redis_common::Target;
 
 /// Connects to the locks of a library that runs `SET key value NX PX ttl` on a majority of `targets`, such as rslock.
 /// Pass the result to [`also_locking`](lock_core::Locker::also_locking).
@@ -40,5 +40,5 @@ where
     Error: From<T::Error>,
 {
     let targets = targets.into_iter().map(TryInto::try_into).collect::<Result<Vec<Target>, _>>()?;
-    lock_redis::secondary(targets, &options).await
+    lock_redis_common::secondary(targets, &options).await
 }

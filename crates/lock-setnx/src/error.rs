@@ -1,7 +1,7 @@
-//! The errors for unexpected script results. The client library's errors are classified in `error.rs` of `lock-redis`.
+//! The errors for unexpected script results. The client library's errors are classified in `error.rs` of `lock-redis-common`.
 
 use lock_core::{Error, ErrorKind};
-use lock_redis::Names;
+use lock_redis_common::Names;
 
 /// Creates the error for a Redis key that contains something other than a lock.
 pub(crate) fn foreign_data(server: &str, names: &Names) -> Error {

@@ -9,7 +9,7 @@ use lock_core::{
         TicketState, restart_timeout,
     },
 };
-use lock_redis::Mailbox;
+use lock_redis_common::Mailbox;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 

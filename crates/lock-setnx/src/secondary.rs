@@ -1,7 +1,7 @@
 //! Shares locks with other libraries that use a single Redis server.
 
 use lock_core::{Error, Options, Result, Secondary};
-use lock_redis::Target;
+use lock_redis_common::Target;
 
 /// Connects to the locks of a library that uses `SET key value NX PX ttl`, such as redis-py. Pass the result to
 /// [`also_locking`](lock_core::Locker::also_locking). `target` is the same as for
@@ -37,5 +37,5 @@ where
     Error: From<T::Error>,
 {
     let target = target.try_into()?;
-    lock_redis::secondary(vec![target], &options).await
+    lock_redis_common::secondary(vec![target], &options).await
 }

@@ -71,7 +71,7 @@ impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECO
     } else {
         SetnxLocker::CAPABILITIES
     };
-    const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
+    const RESERVATION: Option<Duration> = Some(lock_redis_common::RESERVATION);
     const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = if SECONDARY { None } else { Some("A single Redis server") };
 

@@ -22,8 +22,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
         let Some(readme) = tree.find(&format!("{dir}/README.md")) else { continue };
         let Some(lib) = tree.find(&format!("{dir}/src/lib.rs")) else { continue };
         violations.extend(check_links(tree, readme, lib));
-        // `lock-redis` is only a helper of two backends.
-        if name == "lock-sharded" || BACKENDS.contains(&name) && name != "lock-redis" {
+        if name == "lock-sharded" || BACKENDS.contains(&name) {
             violations.extend(check_headings(readme));
         }
     }

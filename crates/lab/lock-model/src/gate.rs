@@ -1,4 +1,4 @@
-//! Models the gate of `lock-redis` on a primary with up to two replicas, whose roles change arbitrarily (G).
+//! Models the gate of `lock-redis-common` on a primary with up to two replicas, whose roles change arbitrarily (G).
 //!
 //! The rules are those of `check_server.lua`. An overlap starts with a grant, so `A` stands for every holder, and `B`
 //! only tries to acquire a lock that `A` holds.

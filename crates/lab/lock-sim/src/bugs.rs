@@ -198,7 +198,9 @@ mod tests {
     #[test]
     fn every_injected_bug_matches_the_source() -> Result<()> {
         let all = all()?;
-        let tests = sources(&TESTED, "rs")? + &sources(&["test/lock-conformance/src/register"], "rs")?;
+        let directories =
+            TESTED.map(|name| if name == "lock-register" { "shared/lock-register" } else { name });
+        let tests = sources(&directories, "rs")? + &sources(&["test/lock-conformance/src/register"], "rs")?;
         for (name, bug) in &all {
             ensure!(
                 bug.part_of.iter().all(|parent| all.contains_key(parent)),
@@ -211,7 +213,7 @@ mod tests {
                 Finder::Lock(lock) if bug.file.is_none() => {
                     let backend =
                         if lock.name().starts_with("redlock") { "lock-redlock" } else { "lock-setnx" };
-                    let scripts = sources(&["lock-redis", backend], "lua")?;
+                    let scripts = sources(&["shared/lock-redis-common", backend], "lua")?;
                     ensure!(scripts.contains(&bug.right), "{name}: no script contains {:?}", bug.right);
                 }
                 Finder::Lock(_) => {}

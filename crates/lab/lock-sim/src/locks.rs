@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use clap::ValueEnum;
 use lock_core::{AnyLocker, Locker, Options, Result, backend::BoxFuture};
-use lock_redis::Target;
+use lock_redis_common::Target;
 use lock_redlock::RedlockLocker;
 use lock_setnx::SetnxLocker;
 use serde::Deserialize;

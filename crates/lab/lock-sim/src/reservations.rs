@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lock_redis::RESERVATION;
+use lock_redis_common::RESERVATION;
 
 use crate::{
     claims::{Execution, RELEASE_SCRIPTS},

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all, try_join};
 use lock_core::{Error, ErrorKind, Result};
-use lock_redis::{INFO, ServerRun};
+use lock_redis_common::{INFO, ServerRun};
 
 use crate::{
     client::{Servers, loss_timers::LossTimers, recovery::wait_after_loss, voter::Voter},

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use lock_core::{Result, backend::BoxFuture};
-use lock_redis::{Connection, Handshake, ServerRun, connect_error, voting::RunIds};
+use lock_redis_common::{Connection, Handshake, ServerRun, connect_error, voting::RunIds};
 
 use crate::protocol::{
     format_v0,

@@ -14,7 +14,7 @@ use lock_core::{
     Error, ErrorKind, Options, Result,
     backend::{LockerContext, background_runtime, restart_timeout, with_timeout},
 };
-use lock_redis::{
+use lock_redis_common::{
     Gate, Node, Response, Target,
     voting::{self, RunIds, Votes},
 };

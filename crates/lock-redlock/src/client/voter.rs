@@ -4,7 +4,7 @@
 //! while. After that, one caller probes it on behalf of all others: `should_contact` atomically extends the skip
 //! period, and only returns `true` to the caller that succeeds. Any response marks the server as responsive again.
 //!
-//! A vote request that was dropped or has failed can still arrive later. `client/abandoned.rs` in `lock-redis` explains
+//! A vote request that was dropped or has failed can still arrive later. `client/abandoned.rs` in `lock-redis-common` explains
 //! how the cleanup is ordered after it, and `reject_delayed.lua` how the server rejects it. A claim's vote requests are
 //! dropped before its cleanup starts, so `AbandonGuard` records them in time.
 
@@ -22,7 +22,7 @@ use lock_core::{
     Error, ErrorKind, Result,
     backend::{BootInstant, with_timeout},
 };
-use lock_redis::{LastAbandoned, Node, Response, voting};
+use lock_redis_common::{LastAbandoned, Node, Response, voting};
 use parking_lot::Mutex;
 use redis::FromRedisValue;
 use tokio::{runtime::Handle, time};

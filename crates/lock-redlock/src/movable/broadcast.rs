@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::StreamExt;
 use lock_core::{Error, Result, backend::restart_timeout};
-use lock_redis::Script;
+use lock_redis_common::Script;
 use redis::{FromRedisValue, ParsingError, Value};
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     protocol::scripts::{DATA_LOST, INCLUDES, Reply, Request},
 };
 
-lock_redis::scripts! {
+lock_redis_common::scripts! {
     includes: INCLUDES;
     pub(crate) static PREPARE = "prepare.lua";
     pub(crate) static ACCEPT = "accept.lua";

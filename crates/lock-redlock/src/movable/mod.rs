@@ -15,7 +15,7 @@ use lock_core::{
     backend::{BootInstant, BoxFuture, Claim, Effect, Leased, LockerContext},
     movable::{Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
-use lock_redis::{Names, Prefix, Response, Target, lock_value, prefix_pattern};
+use lock_redis_common::{Names, Prefix, Response, Target, lock_value, prefix_pattern};
 
 use self::broadcast::{
     ACCEPT, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, SCAN, SlotReply, SlotResponses,

@@ -6,7 +6,7 @@ use lock_core::{
     Error, ErrorKind, Result,
     movable::{Marker, Slot},
 };
-use lock_redis::prefix_pattern;
+use lock_redis_common::prefix_pattern;
 
 use super::{broadcast::SlotResponses, paxos::RegisterState, proposer::RegisterSnapshot, scan};
 use crate::{client::Servers, protocol::names::register_of};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_core::{backend::OwnerId, movable::ExpectedSlot};
-use lock_redis::Names;
+use lock_redis_common::Names;
 
 use crate::protocol::{
     names::{fence_of, lock_and_queue, register_of},
@@ -37,7 +37,7 @@ pub(crate) fn member_suffix(channel: &str, is_notifiable: bool) -> &str {
     if is_notifiable { channel } else { "?" }
 }
 
-/// The inputs of `acquire.lua`. A waiter sends 12 keys and arguments, which is the most that `lock-redis` can batch.
+/// The inputs of `acquire.lua`. A waiter sends 12 keys and arguments, which is the most that `lock-redis-common` can batch.
 pub(crate) struct VoteArgs<'a> {
     pub(crate) names: &'a Names,
     /// The name of the metadata hash.

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use lock_redis::{BatchScripts, Call, Script};
+use lock_redis_common::{BatchScripts, Call, Script};
 
 use crate::protocol::{
     args::{ReleaseArgs, VoteArgs},

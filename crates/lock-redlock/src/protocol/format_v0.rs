@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use lock_core::{Error, ErrorKind, Options, Result};
-use lock_redis::{Connection, Script, connect_error};
+use lock_redis_common::{Connection, Script, connect_error};
 use redis::ServerErrorKind;
 
 static UPGRADE_V0: LazyLock<Script> =

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use lock_core::{Key, Options, Result, movable::Slot};
-use lock_redis::{Names, Prefix, Script};
+use lock_redis_common::{Names, Prefix, Script};
 
 use crate::protocol::{format_v0, scripts::ACQUIRE};
 

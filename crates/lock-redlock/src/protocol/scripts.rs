@@ -8,7 +8,7 @@ use std::{
 };
 
 use lock_core::Result;
-use lock_redis::{Response, Script, ServerRun, expand_includes, scripts};
+use lock_redis_common::{Response, Script, ServerRun, expand_includes, scripts};
 use rand::RngExt;
 use redis::{FromRedisValue, ParsingError, Value, from_redis_value};
 

@@ -10,7 +10,7 @@ use lock_core::{
     backend::OwnerId,
     movable::{CopyLabel, Epoch, SlotHold},
 };
-use lock_redis::{lock_value, parse_lock_value};
+use lock_redis_common::{lock_value, parse_lock_value};
 
 /// A server's vote for a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use lock_core::{
     backend::{AcquireReply, BootInstant, Claim, Effect, restart_timeout, with_timeout},
     movable::Marker,
 };
-use lock_redis::{Names, RESERVATION, Response, no_ttl_error};
+use lock_redis_common::{Names, RESERVATION, Response, no_ttl_error};
 use rand::RngExt;
 use tokio::time::{self, Instant, Sleep};
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use lock_core::backend::{BootInstant, Claim, ExpiringMap, OwnerId};
-use lock_redis::Response;
+use lock_redis_common::Response;
 
 use crate::protocol::scripts::Reply;
 

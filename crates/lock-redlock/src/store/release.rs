@@ -13,7 +13,7 @@ use lock_core::{
     Result,
     backend::{Claim, Effect, Released},
 };
-use lock_redis::{HandOn, Names, Response};
+use lock_redis_common::{HandOn, Names, Response};
 
 use crate::{
     client::{Servers, fan_out::indexed, voter::Voter},

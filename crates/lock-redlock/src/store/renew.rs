@@ -6,7 +6,7 @@ use lock_core::{
     Result,
     backend::{BoxFuture, Claim, OwnerId, Renewal},
 };
-use lock_redis::{RENEW, Response};
+use lock_redis_common::{RENEW, Response};
 
 use crate::{
     client::voter::Voter,

@@ -24,7 +24,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_core::backend::{BoxFuture, Claim, OwnerId};
-use lock_redis::Response;
+use lock_redis_common::Response;
 use parking_lot::Mutex;
 use tokio::{
     task::unconstrained,

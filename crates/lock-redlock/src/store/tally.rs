@@ -100,7 +100,7 @@ impl Tally {
     }
 
     fn majority(&self) -> usize {
-        lock_redis::voting::majority(self.servers)
+        lock_redis_common::voting::majority(self.servers)
     }
 
     fn votes(&self) -> usize {

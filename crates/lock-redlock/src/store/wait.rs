@@ -7,7 +7,7 @@ use lock_core::{
     Key, Result,
     backend::{BootInstant, Claim, Mode, ReleaseListener, WaitingStore},
 };
-use lock_redis::{LockListener, RESERVATION, Subscriber};
+use lock_redis_common::{LockListener, RESERVATION, Subscriber};
 use tokio::time;
 
 use crate::{

@@ -58,7 +58,7 @@ fn delayed_votes_are_rejected_even_when_out_of_memory() -> Result<()> {
 fn delayed_request_of_a_former_holder_is_rejected() -> Result<()> {
     let redis = Redis::start()?;
     let includes = [("queue.lua", include_str!("../../scripts/queue.lua"))];
-    let acquire = lock_redis::expand_includes(include_str!("../../scripts/acquire.lua"), &includes);
+    let acquire = lock_redis_common::expand_includes(include_str!("../../scripts/acquire.lua"), &includes);
     let reject_delayed = include_str!("../../scripts/reject_delayed.lua");
     let owner = "a".repeat(32);
     let vote = |counter: &str| {

@@ -7,7 +7,7 @@ use lock_core::{
     backend::{Claim, Effect, Leased, LockerContext},
     movable::{CopyLabel, Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
-use lock_redis::{
+use lock_redis_common::{
     HOLDERS, Prefix, READ, Response, Script, Target, lock_value, parse_lock_value, prefix_pattern,
 };
 use rand::RngExt;
@@ -85,7 +85,7 @@ fn hold_value(hold: &SlotHold) -> String {
 
 impl SetnxStore {
     /// Runs a script, but only after a handshake has checked that the server hasn't reverted to older data.
-    async fn run_guarded<T: lock_redis::redis::FromRedisValue>(
+    async fn run_guarded<T: lock_redis_common::redis::FromRedisValue>(
         &self,
         script: &Script,
         keys: &[&str],

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use futures_util::future::try_join_all;
 use lock_core::{Result, backend::BoxFuture, movable::Slot};
-use lock_redis::{
+use lock_redis_common::{
     Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, connect_error, scripts,
 };
 

@@ -1,4 +1,4 @@
-//! The backend's Lua scripts, with their arguments and responses. Key names are defined in `lock-redis`.
+//! The backend's Lua scripts, with their arguments and responses. Key names are defined in `lock-redis-common`.
 
 pub(crate) mod batch;
 pub(crate) mod release;

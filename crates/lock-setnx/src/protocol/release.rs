@@ -5,7 +5,7 @@
 //! after any delayed acquire.
 
 use lock_core::Key;
-use lock_redis::{Names, Prefix, Script};
+use lock_redis_common::{Names, Prefix, Script};
 
 use crate::protocol::scripts::{RELEASE, RELEASE_PERMIT, RELEASE_SHARED, UNDO};
 

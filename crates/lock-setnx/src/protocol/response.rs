@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_core::{Result, movable::Marker};
-use lock_redis::redis;
+use lock_redis_common::redis;
 
 /// The outcome of `acquire.lua` if the key is busy, and the claim is not in its queue.
 pub(crate) const BUSY: u8 = 0;

@@ -1,7 +1,7 @@
 //! How the data of sharded locks is named.
 
 use lock_core::movable::Slot;
-use lock_redis::Prefix;
+use lock_redis_common::Prefix;
 
 /// Returns the prefix of names that contain the slot, and differ from the names of all locks without slots.
 pub(crate) fn sharded(prefix: Prefix) -> Prefix {

@@ -6,7 +6,7 @@ use lock_core::{
     Error, ErrorKind, Key, Result,
     backend::{Claim, Released},
 };
-use lock_redis::{EVICTED, Names, Response};
+use lock_redis_common::{EVICTED, Names, Response};
 
 use crate::{
     protocol::{

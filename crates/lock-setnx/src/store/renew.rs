@@ -7,7 +7,7 @@ use lock_core::{
     Result,
     backend::{Claim, Renewal},
 };
-use lock_redis::{Names, RENEW, Script};
+use lock_redis_common::{Names, RENEW, Script};
 
 use crate::{
     error,

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_redis::{HandOn, Names, Node, Subscriber, Target};
+use lock_redis_common::{HandOn, Names, Node, Subscriber, Target};
 use tokio::runtime::Handle;
 
 use crate::protocol::scripts::RESERVE_NEXT;
@@ -42,7 +42,7 @@ impl Waiters {
     }
 }
 
-/// Reserves keys for waiters on behalf of [`Reservations`](lock_redis::Reservations).
+/// Reserves keys for waiters on behalf of [`Reservations`](lock_redis_common::Reservations).
 pub(crate) struct Queues(pub(crate) Arc<Node>);
 
 impl HandOn for Queues {

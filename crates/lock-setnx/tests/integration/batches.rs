@@ -83,7 +83,7 @@ async fn rejected_batches_fall_back_to_unbatched_requests() -> Result<()> {
     for _ in 0..5 {
         release_all(&node, hold_all(&node, &locks).await?).await?;
         let errors = node.command(&["INFO", "errorstats"])?.text();
-        let count = lock_redis::fields(Some(&errors), "errorstat_CROSSSLOT").next();
+        let count = lock_redis_common::fields(Some(&errors), "errorstat_CROSSSLOT").next();
         rejected.push(count.context("no request was rejected")?.to_owned());
     }
     // Each of the two connections finds out about the hash slots once.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use lock_core::backend::BoxFuture;
-use lock_redis::{Connection, Handshake, Node, READ, redis};
+use lock_redis_common::{Connection, Handshake, Node, READ, redis};
 use tokio::runtime::{Handle, Runtime};
 
 use crate::common::*;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use lock_redis::{Node, RENEW};
+use lock_redis_common::{Node, RENEW};
 use test_cluster::{Front, scaled};
 use tokio::{runtime::Handle, task::block_in_place};
 
@@ -297,7 +297,10 @@ async fn release_works_when_the_server_is_out_of_memory() -> Result<()> {
 fn breaking_a_lock_in_its_last_millisecond_does_not_extend_the_lease() -> Result<()> {
     const LAST_MILLISECOND: &str = "local server = redis
         local redis = {call = function(name, ...) return name == 'PTTL' and 0 or server.call(name, ...) end}";
-    let script = format!("{LAST_MILLISECOND}\n{}", include_str!("../../../lock-redis/scripts/evict.lua"));
+    let script = format!(
+        "{LAST_MILLISECOND}\n{}",
+        include_str!("../../../shared/lock-redis-common/scripts/evict.lua")
+    );
     let redis = Redis::start()?;
     let holder = "a".repeat(32);
     let placeholder = "0".repeat(32);

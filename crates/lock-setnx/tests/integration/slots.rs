@@ -96,7 +96,7 @@ async fn scan_is_complete_across_a_restart() -> Result<()> {
     let mut found = HashSet::new();
     let mut rounds = 0;
     while rounds == 0 || cursor != "0" {
-        let script = include_str!("../../../lock-redis/scripts/holders.lua");
+        let script = include_str!("../../../shared/lock-redis-common/scripts/holders.lua");
         let mut texts = redis.command(&["EVAL", script, "1", "k", "k*", &cursor])?.texts().into_iter();
         cursor = texts.next().expect("a cursor");
         found.extend(texts.skip(1).step_by(4));

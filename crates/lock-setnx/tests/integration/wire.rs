@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use lock_core::backend::with_background;
-use lock_redis::RESERVATION;
+use lock_redis_common::RESERVATION;
 use tokio::runtime::Handle;
 
 use crate::common::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, future::join_all};
 use lock_core::{Error, ErrorKind, Key, Result};
-use lock_redis::Prefix;
+use lock_redis_common::Prefix;
 use parking_lot::Mutex;
 use planted_locks::{LockBug, Request, Servers, Token, Votes};
 use redis::{Client, FromRedisValue, Script, aio::MultiplexedConnection};

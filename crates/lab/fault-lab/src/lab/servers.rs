@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use lock_core::Key;
-use lock_redis::Prefix;
+use lock_redis_common::Prefix;
 use serde_json::Value;
 use test_cluster::{
     Cluster, Etcd, EtcdCluster, Kind, Kube, Minio, Mysql, Persistence, Postgres, Redis, ZooKeeper,

@@ -105,9 +105,9 @@ fn parse_name(text: &str) -> &str {
         text.lines().filter_map(|line| line.strip_prefix("-- script: "))
     }
     let prepended = [
-        include_str!("../../../../lock-redis/scripts/require_handshake.lua"),
-        include_str!("../../../../lock-redis/scripts/gate.lua"),
-        include_str!("../../../../lock-redis/scripts/check_server.lua"),
+        include_str!("../../../../shared/lock-redis-common/scripts/require_handshake.lua"),
+        include_str!("../../../../shared/lock-redis-common/scripts/gate.lua"),
+        include_str!("../../../../shared/lock-redis-common/scripts/check_server.lua"),
         include_str!("../../../../lock-redlock/scripts/reject_delayed.lua"),
     ]
     .map(|text| names(text).next());

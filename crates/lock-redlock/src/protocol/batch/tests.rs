@@ -1,14 +1,14 @@
 //! Checks that a batch has the same effect as running its scripts one by one.
 
 use anyhow::Result;
-use lock_redis::{BatchScripts, Node, Script, expand_includes, redis::Value};
+use lock_redis_common::{BatchScripts, Node, Script, expand_includes, redis::Value};
 use rand::{RngExt, rngs::StdRng};
 
 use super::batch_scripts;
 use crate::protocol::scripts::now;
 use batches::{RandomClaim, ScriptResult, compare};
 
-#[path = "../../../../lock-redis/tests/batches/mod.rs"]
+#[path = "../../../../shared/lock-redis-common/tests/batches/mod.rs"]
 mod batches;
 
 const METADATA: &str = "lock:{redlock}#memory";

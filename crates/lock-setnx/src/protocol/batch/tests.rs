@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::Result;
 use futures_util::future::try_join_all;
 use lock_conformance::run_concurrently;
-use lock_redis::{
+use lock_redis_common::{
     BatchScripts, Node, Purpose, Script,
     redis::{Value, from_redis_value},
 };
@@ -17,7 +17,7 @@ use super::batch_scripts;
 use crate::protocol::scripts::{ACQUIRE, RELEASE};
 use batches::{RandomClaim, ScriptResult, compare};
 
-#[path = "../../../../lock-redis/tests/batches/mod.rs"]
+#[path = "../../../../shared/lock-redis-common/tests/batches/mod.rs"]
 mod batches;
 
 /// A lease and a reservation that outlast the test.
