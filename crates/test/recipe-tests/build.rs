@@ -5,12 +5,20 @@
 
 use std::{env, fs, io, path::PathBuf};
 
+/// Each page, and the heading at which its recipes start.
+const PAGES: [(&str, &str); 3] = [
+    ("../../../docs/recipes.md", "# Recipes"),
+    ("../../../docs/detaching.md", "## A job queue"),
+    ("../../../docs/using.md", "## Running in production"),
+];
+
 fn main() -> io::Result<()> {
     let out_dir = PathBuf::from(env::var("OUT_DIR").expect("Cargo sets it"));
     let mut arms = String::new();
-    for page in ["../../../docs/recipes.md", "../../../docs/detaching.md"] {
+    for (page, start) in PAGES {
         println!("cargo::rerun-if-changed={page}");
-        for section in fs::read_to_string(page)?.split("\n##") {
+        let text = fs::read_to_string(page)?;
+        for section in text[text.find(start).expect("the heading exists")..].split("\n##") {
             for block in section.split("\n```rust").skip(1) {
                 let heading = section.lines().next().unwrap_or_default().trim_start_matches(['#', ' ']);
                 let name = heading.to_lowercase().replace([' ', '-'], "_");

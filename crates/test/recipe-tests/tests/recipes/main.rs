@@ -108,6 +108,18 @@ fn third_job_gets_the_gpus_of_a_finished_one() -> Result<()> {
 }
 
 #[test]
+fn waiting_jobs_follow_a_raised_limit() -> Result<()> {
+    let redis = Redis::start()?;
+    let recipe = Recipe::start(&redis, "changing_a_limit", &[])?;
+    recipe.send("1")?;
+    recipe.expect("using permit 0")?;
+    recipe.send("not a number\n2")?;
+    recipe.expect("using permit 1")?;
+    ensure!(recipe.succeeds()?);
+    Ok(())
+}
+
+#[test]
 fn writer_outlasts_terminated_readers_and_lost_readers_fail() -> Result<()> {
     let redis = Redis::start()?;
     let start = || {
@@ -140,6 +152,64 @@ fn backup_passes_to_the_next_machine_until_one_completes_it() -> Result<()> {
     terminated.terminate()?;
     last.finish("backup")?;
     start()?.expect("nothing to do").map(drop)
+}
+
+#[test]
+fn refresh_is_skipped_while_it_runs_and_after_it_has_finished() -> Result<()> {
+    let redis = Redis::start()?;
+    let start = |run: &str| Recipe::start(&redis, "skipping_a_job_that_is_running", &[run]);
+    let first = start("1")?;
+    first.expect("started refresh")?;
+    // A process that started the work would wait for input, and never exit.
+    ensure!(start("1")?.succeeds()?);
+    first.send("ok")?;
+    ensure!(first.succeeds()?);
+    ensure!(start("1")?.succeeds()?);
+    start("2")?.finish("refresh")
+}
+
+#[test]
+fn report_follows_daylight_saving_time() -> Result<()> {
+    let redis = Redis::start()?;
+    // New York's clocks moved forward on March 8, and back on November 1.
+    for (now, first_line) in [
+        ("2026-03-07T02:30:00-05:00", "2026-03-07"),
+        ("2026-03-08T03:29:00-04:00", "exiting"),
+        ("2026-03-08T03:30:00-04:00", "2026-03-08"),
+        ("2026-10-31T02:30:00-04:00", "2026-10-31"),
+        ("2026-11-01T01:30:00-05:00", "exiting"),
+        ("2026-11-01T02:30:00-05:00", "2026-11-01"),
+        ("2026-11-01T23:59:00-05:00", "exiting"),
+    ] {
+        let recipe = Recipe::start(&redis, "jobs_at_a_local_time_of_day", &[now])?;
+        let line = recipe.expect("")?;
+        ensure!(line == first_line, "at {now}, the recipe printed {line:?}");
+        ensure!(recipe.succeeds()?);
+    }
+    Ok(())
+}
+
+#[test]
+fn health_check_fails_while_the_server_rejects_writes() -> Result<()> {
+    let redis = Redis::start()?;
+    let recipe = Recipe::start(&redis, "health_checks", &[])?;
+    let check = || recipe.send("check").and_then(|()| recipe.expect("healthy"));
+    // The check has a timeout, so it can also fail on a busy machine.
+    eventually("a successful check", Scaled::from_secs(30).get(), || {
+        ensure!(check()? == "healthy: true");
+        Ok(())
+    })?;
+    redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"])?;
+    ensure!(check()? == "healthy: false");
+    Ok(())
+}
+
+#[test]
+fn traced_locker_logs_its_acquire_and_release() -> Result<()> {
+    let redis = Redis::start()?;
+    let recipe = Recipe::start(&redis, "logs_and_alerts", &[])?;
+    ensure!(recipe.expect("lock_core::traced: acquired")?.contains("orders/42"));
+    recipe.expect("lock_core::traced: no longer held").map(drop)
 }
 
 #[test]
