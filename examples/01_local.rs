@@ -10,7 +10,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use lock_local::LocalLocker;
+use lock_local::{LocalLocker, OptionalExt};
 use tokio::task::{self, JoinSet};
 
 const TASKS: u64 = 100;
@@ -67,8 +67,8 @@ async fn main() -> anyhow::Result<()> {
 
     // Each key is an independent lock. Keys that are not in use take no memory.
     let order = locks.lock("orders/42").await?;
-    let other = locks.try_lock("orders/43").await?;
-    anyhow::ensure!(other.is_some() && locks.try_lock("orders/42").await?.is_none());
+    let other = locks.try_lock("orders/43").await.optional()?;
+    anyhow::ensure!(other.is_some() && locks.try_lock("orders/42").await.optional()?.is_none());
     drop((order, other));
     println!(
         "Locking orders/42 did not block orders/43. After releasing both, {} keys are in use.",

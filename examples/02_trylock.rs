@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_local::{AnyLocker, LocalLocker, LockGuard};
+use lock_local::{AnyLocker, LocalLocker, LockGuard, OptionalExt};
 use lock_trylock::TryLocker;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{task, time};
@@ -32,7 +32,7 @@ async fn job() {
 async fn spin(locks: &AnyLocker, attempts: &AtomicU64) -> lock_local::Result<LockGuard> {
     loop {
         attempts.fetch_add(1, Relaxed);
-        if let Some(guard) = locks.try_lock("machine").await? {
+        if let Some(guard) = locks.try_lock("machine").await.optional()? {
             return Ok(guard);
         }
         task::yield_now().await; // Without this, two spinning tasks would starve the holder completely.
@@ -79,9 +79,9 @@ async fn contend(label: &str, locks: AnyLocker, should_spin: bool) -> u64 {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
     let locks = TryLocker::new();
-    let report = locks.try_lock("nightly-report").await?.expect("no other task holds this key");
-    if locks.try_lock("nightly-report").await?.is_none() {
-        println!("The nightly report is already running, so try_lock returns None and we skip it.\n");
+    let report = locks.try_lock("nightly-report").await.expect("no other task holds this key");
+    if locks.try_lock("nightly-report").await.optional()?.is_none() {
+        println!("The nightly report is already running, so try_lock fails with Busy and we skip it.\n");
     }
     drop(report);
 

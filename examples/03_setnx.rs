@@ -8,7 +8,7 @@
 
 use std::{env, time::Duration};
 
-use lock_setnx::{Options, SetnxLocker, redis};
+use lock_setnx::{OptionalExt, Options, SetnxLocker, redis};
 use tokio::{sync::Barrier, task::JoinSet, time};
 
 const BUYERS: usize = 50;
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
         buyers.spawn(async move {
             let locks = SetnxLocker::connect(url, options).await?;
             start.wait().await;
-            Ok::<_, lock_setnx::Error>((number, locks.try_lock("order").await?, locks))
+            Ok::<_, lock_setnx::Error>((number, locks.try_lock("order").await.optional()?, locks))
         });
     }
     let mut winners = Vec::new();
@@ -49,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
 
     println!("Why a lock needs an owner check: another client deletes the winner's lock with a plain DEL.");
     let () = redis::cmd("DEL").arg(&name).query_async(&mut connection).await?;
-    let second = locks.try_lock("order").await?.expect("the key was just deleted");
+    let second = locks.try_lock("order").await.expect("the key was just deleted");
     println!(
         "  Two buyers now think that they hold the lock, with fencing tokens {} and {}.",
         guard.fencing_token(),
@@ -65,7 +65,7 @@ async fn main() -> anyhow::Result<()> {
     let crashed_owner = format!("{:032x}:0", 0);
     let () = redis::cmd("SET").arg(&name).arg(&crashed_owner).arg("NX").query_async(&mut connection).await?;
     time::sleep(Duration::from_secs(2)).await;
-    anyhow::ensure!(locks.try_lock("order").await?.is_none());
+    anyhow::ensure!(locks.try_lock("order").await.optional()?.is_none());
     println!("  Without a TTL, the order is still locked two seconds later, and would stay locked forever.");
     let () = redis::cmd("SET")
         .arg(&name)

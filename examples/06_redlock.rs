@@ -10,7 +10,7 @@
 use std::{env, time::Duration};
 
 use anyhow::{Context, Result};
-use lock_redlock::{ErrorKind, Options, RedlockLocker, redis};
+use lock_redlock::{ErrorKind, OptionalExt, Options, RedlockLocker, redis};
 use tokio::time;
 
 const KEY: &str = "orders/42";
@@ -50,7 +50,7 @@ async fn main() -> Result<()> {
     }
     guard.verify().await?;
     anyhow::ensure!(
-        second_client.try_lock(KEY).await?.is_none(),
+        second_client.try_lock(KEY).await.optional()?.is_none(),
         "a second client acquired a lock that was held"
     );
     println!("  A majority confirms that the lock is still held, and a second client cannot acquire it.");

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use lock_setnx::{LockGuard, Options, SetnxLocker};
+use lock_setnx::{LockGuard, OptionalExt, Options, SetnxLocker};
 use tokio::time;
 
 const AUDITORS: u32 = 4;
@@ -82,10 +82,13 @@ async fn main() -> Result<()> {
     let readers: Vec<LockGuard> =
         try_join_all(auditors.iter().map(|locks| locks.lock_shared("accounts"))).await?;
     let reader_token = readers.iter().map(LockGuard::fencing_token).max().context("no readers")?;
-    ensure!(clerk.try_lock("accounts").await?.is_none(), "the clerk locked the key while it had readers");
-    println!("  The clerk's `try_lock` returns `None` until the last of them has released it.");
+    ensure!(
+        clerk.try_lock("accounts").await.optional()?.is_none(),
+        "the clerk locked the key while it had readers"
+    );
+    println!("  The clerk's `try_lock` fails with `Busy` until the last of them has released it.");
     try_join_all(readers.into_iter().map(LockGuard::release)).await?;
-    let writer = clerk.try_lock("accounts").await?.context("the key is still locked")?;
+    let writer = clerk.try_lock("accounts").await.context("the key is still locked")?;
     let writer_token = writer.fencing_token();
     ensure!(
         writer_token > reader_token,

@@ -11,7 +11,7 @@
 use std::{env, process, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use lock_object::{ObjectLocker, Options};
+use lock_object::{ObjectLocker, OptionalExt, Options};
 use tokio::{
     process::Command,
     time::{self, Instant},
@@ -45,8 +45,8 @@ async fn main() -> Result<()> {
     let first = anna.lock("backup").await?;
     println!("  anna starts the backup with fencing token {}", first.fencing_token());
     let started = Instant::now();
-    ensure!(bela.try_lock("backup").await?.is_none(), "two clients hold the lock");
-    println!("  bela's try_lock returns None after {:.1?}", started.elapsed());
+    ensure!(bela.try_lock("backup").await.optional()?.is_none(), "two clients hold the lock");
+    println!("  bela's try_lock fails with Busy after {:.1?}", started.elapsed());
     first.release().await?;
 
     println!("\nAfter the holder has crashed:");
@@ -54,7 +54,7 @@ async fn main() -> Result<()> {
     time::sleep(TTL + Duration::from_secs(1)).await; // until cron starts the job again
     let dana = connect(&url, &prefix).await?;
     let started = Instant::now();
-    let last = dana.try_lock("backup").await?.context("the crashed holder still has the lock")?;
+    let last = dana.try_lock("backup").await.context("the crashed holder still has the lock")?;
     let waited = started.elapsed();
     println!("  dana's try_lock watches the object, and then gets fencing token {}", last.fencing_token());
     last.release().await?;

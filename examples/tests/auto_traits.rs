@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lock_local::{
-    AnyLocker, Capabilities, Error, FencingToken, Key, LocalLocker, LockGuard, MultiGuard, Once, Options,
-    Run, RunGuard, RunRecord, Term,
+    AnyLocker, Error, FencingToken, Key, LocalLocker, LockGuard, MultiGuard, Once, Options, Run, RunGuard,
+    RunRecord, Term, inspect::Capabilities,
 };
 use lock_sharded::{ShardMap, ShardedLocker};
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Error, ErrorKind, Result};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// A percent-decoded username and password. `Debug` doesn't show the password.

@@ -1,6 +1,6 @@
 //! The lock protocols of other libraries, such as the `plain` in `plain+redis://`.
 
-use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Error, ErrorKind, Result};
 
 use crate::credentials::invalid_input;
 

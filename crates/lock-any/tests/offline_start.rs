@@ -3,7 +3,7 @@
 use std::{net::TcpListener, time::Duration};
 
 use anyhow::{Context, Result};
-use lock_any::{Address, AnyLocker, ErrorKind, Options};
+use lock_any::{Address, AnyLocker, ErrorKind, OptionalExt, Options};
 use test_cluster::{Mysql, Postgres, Proxy, Redis, Sentinel, Server, scaled};
 use tokio::time;
 
@@ -32,7 +32,7 @@ async fn connect_offline(url: &str, servers: &[&dyn Server]) -> Result<AnyLocker
 /// Starts with a semaphore, whose requests depend the most on what the locker knows about its server.
 async fn assert_works(locks: &AnyLocker) -> Result<()> {
     let timeout = scaled(Duration::from_secs(30));
-    let permit = locks.permits("permits", 2).try_acquire_for(timeout).await?.context("a permit is free")?;
+    let permit = locks.permits("permits", 2).acquire_timeout(timeout).await.context("a permit is free")?;
     permit.release().await?;
     Ok(time::timeout(timeout, locks.campaign("key")).await??.release().await?)
 }
@@ -60,7 +60,7 @@ async fn redis_that_gets_its_user_after_it_has_started() -> Result<()> {
     let redis = Redis::start()?;
     let locks = connect_offline(&redis.url().replace("//", "//app:secret@"), &[&redis]).await?;
     let add_user = async {
-        while locks.try_lock("probe").await.is_err_and(|error| error.is_transient()) {}
+        while locks.try_lock("probe").await.optional().is_err_and(|error| error.is_transient()) {}
         redis.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"])
     };
     let (worked, added) = tokio::join!(biased; assert_works(&locks), add_user);

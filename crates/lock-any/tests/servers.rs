@@ -1,7 +1,7 @@
 //! Acquires a lock through each kind of URL on real servers, with and without credentials.
 
 use anyhow::Result;
-use lock_any::{Address, CredentialProvider, ErrorKind, Options};
+use lock_any::{Address, CredentialProvider, ErrorKind, OptionalExt, Options};
 use test_cluster::{EtcdCluster, Persistence, Postgres, Redis, ZooKeeperCluster};
 
 fn with_provider(url: &str, password: &'static str) -> lock_any::Result<Address> {
@@ -14,7 +14,7 @@ fn with_provider(url: &str, password: &'static str) -> lock_any::Result<Address>
 async fn assert_can_lock(address: Result<Address, lock_any::Error>) -> Result<()> {
     let locks = address?.connect(Options::default()).await?;
     let guard = locks.lock("orders/42").await?;
-    assert!(locks.try_lock("orders/42").await?.is_none());
+    assert!(locks.try_lock("orders/42").await.optional()?.is_none());
     guard.release().await?;
     locks.close().await;
     #[cfg(feature = "tls")]

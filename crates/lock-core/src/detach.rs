@@ -37,7 +37,7 @@ impl LockGuard {
     /// - [`Unavailable`](ErrorKind::Unavailable): the server did not respond, despite retries for up to one TTL. The
     ///   lock will be either released or detached, possibly by a request that is still in flight.
     /// - [`Unsupported`](ErrorKind::Unsupported): the lock is shared, or the locker lacks
-    ///   [`Capabilities::detach`](crate::Capabilities::detach). The lock is released.
+    ///   [`Capabilities::detach`](crate::inspect::Capabilities::detach). The lock is released.
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `ticket` is empty, or `valid_for` is not between 1 second and 24
     ///   hours. The lock is released.
     ///
@@ -99,7 +99,7 @@ impl<B: Backend> Locker<B> {
     /// - [`Unavailable`](ErrorKind::Unavailable): the server did not respond, which can take up to one TTL to report.
     ///   The locker then tries to leave the lock detached, as it does after a cancellation.
     /// - [`Unsupported`](ErrorKind::Unsupported): the locker lacks
-    ///   [`Capabilities::detach`](crate::Capabilities::detach).
+    ///   [`Capabilities::detach`](crate::inspect::Capabilities::detach).
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `ticket` is empty, or `key` is not a valid [`Key`].
     /// - [`Closed`](ErrorKind::Closed): [`close`](Self::close) was called. The lock stays detached.
     ///

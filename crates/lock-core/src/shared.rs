@@ -5,34 +5,12 @@ use std::time::Duration;
 use crate::{
     backend::traits::{Backend, WaitingBackend},
     claim::Mode,
-    error::{Error, Result},
+    error::{Error, Result, already_held, timed_out},
     guard::LockGuard,
     key::Key,
-    locker::{Locker, timed_out},
+    locker::Locker,
     wait::recovery_pause::outlast_pause,
 };
-
-impl<B: Backend> Locker<B> {
-    /// Acquires a [shared lock](Self::lock_shared) on `key` without waiting. Returns `None` if a writer holds the key
-    /// or is waiting for it.
-    ///
-    /// As with [`try_lock`](Self::try_lock), `?` does not check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`lock_shared`](Self::lock_shared).
-    ///
-    /// # Cancel safety
-    ///
-    /// The same as [`try_lock`](Self::try_lock).
-    #[doc(alias = "try_read")]
-    pub async fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<Option<LockGuard>> {
-        let key: &str = key.as_ref();
-        let attempt = || async { self.backend().try_lock_shared(Key::new(key)?).await };
-        let guard = self.observe(key, Mode::Shared).end(outlast_pause(self.backend(), attempt).await)?;
-        Ok(guard.map(|guard| guard.with_locker(self.id())))
-    }
-}
 
 impl<B: WaitingBackend> Locker<B> {
     /// Acquires a shared lock on `key`, waiting while a writer holds the key or is waiting for it.
@@ -70,8 +48,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// started waiting in between. Inside [`with_lock_shared`](Self::with_lock_shared), the first call fails with
     /// [`InvalidInput`](crate::ErrorKind::InvalidInput). The second is allowed, but logs a `possible deadlock` warning.
     ///
-    /// Unless the backend serves waiters [in order](crate::Waiting::Fifo), a steady stream of writers can starve
-    /// readers.
+    /// Unless the backend serves waiters [in order](crate::inspect::Waiting::Fifo), a steady stream of writers can
+    /// starve readers.
     ///
     /// # Examples
     ///
@@ -89,7 +67,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// # Errors
     ///
     /// - [`Unsupported`](crate::ErrorKind::Unsupported): the backend has no
-    ///   [shared locks](crate::Capabilities::shared).
+    ///   [shared locks](crate::inspect::Capabilities::shared).
     /// - Any error of [`lock`](Self::lock).
     ///
     /// # Cancel safety
@@ -134,34 +112,33 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// The same as [`lock`](Self::lock).
     pub async fn lock_shared_timeout(&self, key: impl AsRef<str>, timeout: Duration) -> Result<LockGuard> {
-        let key = Key::new(key.as_ref())?;
-        let guard = self.try_lock_shared_for(key.as_str(), timeout).await?;
-        guard.ok_or_else(|| timed_out(&key, timeout))
-    }
-
-    /// Acquires a [shared lock](Self::lock_shared) on `key`, and returns `None` if that takes longer than `timeout`.
-    ///
-    /// **`?` does not catch the timeout.** Check the `Option`, or use
-    /// [`lock_shared_timeout`](Self::lock_shared_timeout).
-    ///
-    /// # Errors
-    ///
-    /// The same as [`lock_shared`](Self::lock_shared).
-    ///
-    /// # Cancel safety
-    ///
-    /// The same as [`lock`](Self::lock).
-    pub async fn try_lock_shared_for(
-        &self,
-        key: impl AsRef<str>,
-        timeout: Duration,
-    ) -> Result<Option<LockGuard>> {
         let key: &str = key.as_ref();
         if !timeout.is_zero() {
             self.check_not_nested(key, Mode::Shared)?;
         }
         let call = self.observe(key, Mode::Shared);
         let guard = call.end(self.backend().try_lock_shared_for(Key::new(key)?, timeout).await)?;
-        Ok(guard.map(|guard| guard.with_locker(self.id())))
+        guard.map(|guard| guard.with_locker(self.id())).ok_or_else(|| timed_out(key, timeout))
+    }
+}
+
+impl<B: Backend> Locker<B> {
+    /// Acquires a [shared lock](Self::lock_shared) on `key` without waiting.
+    ///
+    /// # Errors
+    ///
+    /// - [`Busy`](crate::ErrorKind::Busy): a writer holds the key or is waiting for it.
+    /// - [`Unsupported`](crate::ErrorKind::Unsupported): the backend has no shared locks.
+    /// - Any other error of [`try_lock`](Self::try_lock).
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as [`try_lock`](Self::try_lock).
+    #[doc(alias = "try_read")]
+    pub async fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<LockGuard> {
+        let key: &str = key.as_ref();
+        let attempt = || async { self.backend().try_lock_shared(Key::new(key)?).await };
+        let guard = self.observe(key, Mode::Shared).end(outlast_pause(self.backend(), attempt).await)?;
+        guard.map(|guard| guard.with_locker(self.id())).ok_or_else(|| already_held(key))
     }
 }

@@ -5,9 +5,9 @@ use std::fmt;
 /// A number that increases each time a key is locked. Send it to the resource that the lock protects.
 ///
 /// The tokens of a key are unique. If acquisition A returned before acquisition B started, then `token(A) < token(B)`,
-/// within the limits of the backend's [`TokenOrder`](crate::TokenOrder). The resource should store the largest token
-/// that it has seen and reject smaller ones, **on reads too**, because a store that only checks writes can still lose
-/// updates. Gaps between tokens have no meaning. A token fits in a signed 64-bit column.
+/// within the limits of the backend's [`TokenOrder`](crate::inspect::TokenOrder). The resource should store the largest
+/// token that it has seen and reject smaller ones, **on reads too**, because a store that only checks writes can still
+/// lose updates. Gaps between tokens have no meaning. A token fits in a signed 64-bit column.
 ///
 /// The idea is Chubby's *sequencer* (Burrows, "The Chubby lock service", OSDI 2006, §2.4).
 ///

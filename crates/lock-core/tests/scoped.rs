@@ -13,12 +13,13 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    AnyLocker, BlockingLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Locker,
-    LossReason, Once, Result, Run, Scope, TokenOrder, Waiting,
+    AnyLocker, BlockingLocker, Error, ErrorKind, FencingToken, Key, LockGuard, Locker, LossReason, Once,
+    OptionalExt, Result, Run,
     backend::{
         Backend, BootInstant, BoxFuture, Hold, Release, RetryPolicy, Validity, WaitingBackend,
         background_runtime,
     },
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 
 /// Far longer than any test takes.
@@ -219,7 +220,7 @@ async fn every_recipe_can_be_spawned_while_it_borrows() -> anyhow::Result<()> {
         let permit = locks.permits(key, 1).acquire().await?;
         permit.run_and_release(async |permit| push(&mut log, key, permit).await).await?;
         locks.lock_all([key, "b"]).await?.run_and_release(async |all| push(&mut log, key, all).await).await?;
-        locks.try_lock_all_for([key, "b"], LONG).await?;
+        locks.lock_all_timeout([key, "b"], LONG).await.optional()?;
         // The stub has no shared locks, and cannot record a run.
         locks.with_lock_shared(key, async |guard| push(&mut log, key, guard).await).await.unwrap_err();
         if let Once::Mine(job) = locks.once(key, &Run::named("1")).await? {

@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, future, sync::Arc};
 
-use lock_core::{Key, Result, backend::LocalWaiters};
+use lock_core::{__private::LocalWaiters, Key, Result};
 use tokio::runtime::Handle;
 
 /// While the first caller's request is in flight, another caller's contender can consume its notification and exit. A

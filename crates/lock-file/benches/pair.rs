@@ -13,9 +13,7 @@ fn main() {
         let mut rounds: Vec<_> = (0..21)
             .map(|_| {
                 let start = Instant::now();
-                (0..CYCLES).for_each(|_| {
-                    drop(locks.try_lock_now("orders/42").expect("the attempt succeeds").expect("it is free"))
-                });
+                (0..CYCLES).for_each(|_| drop(locks.try_lock_now("orders/42").expect("it is free")));
                 start.elapsed() / CYCLES
             })
             .collect();

@@ -19,4 +19,4 @@ pub use lock_core::{self, prelude::*};
 // These are only for lockctl, and may change in any version.
 #[doc(hidden)]
 pub use crate::sys::delegation::{Handle, Principal};
-pub use crate::{locker::FileLocker, protocol::record::Holder, store::FileBackend};
+pub use crate::{locker::FileLocker, store::FileBackend};

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use lock_core::{Capabilities, Error, ErrorKind, Identity, Key, LockGuard, Locker, Options, Result};
+use lock_core::{
+    __private::already_held, Error, ErrorKind, Key, LockGuard, Locker, Options, Result, inspect::Capabilities,
+};
 
 use crate::{
-    admin,
-    protocol::record::Holder,
     store::FileBackend,
     sys::{delegation::Principal, lock_file::Mode},
 };
@@ -16,7 +16,7 @@ use crate::{
 /// All lockers that open the same directory share the same locks, whether they are clones, separate lockers in one
 /// process, or in different processes.
 ///
-/// It dereferences to [`Locker`], which has the async methods such as `lock`, `try_lock`, `try_lock_for` and `close`.
+/// It dereferences to [`Locker`], which has the async methods such as `lock`, `try_lock`, `lock_timeout` and `close`.
 ///
 /// # Semaphores
 ///
@@ -53,12 +53,9 @@ use crate::{
 /// let guard = locks.lock("orders/42").await?;
 ///
 /// let another = FileLocker::open(directory)?; // as another process would
-/// if another.try_lock("orders/42").await?.is_none() {
-///     let holder = another.holder("orders/42")?.expect("it is held");
-///     println!("busy: {holder}"); // busy: billing, pid 812, for 0s
-/// }
+/// assert!(another.holder("orders/42").await?.is_some());
 /// guard.release().await?;
-/// assert!(another.try_lock("orders/42").await?.is_some());
+/// let _guard = another.try_lock("orders/42").await?;
 /// # Ok(()) }
 /// ```
 #[doc(alias("flock", "lockfile"))]
@@ -87,7 +84,7 @@ impl FileLocker {
 
     /// Like [`open`](Self::open), but with options.
     ///
-    /// The [name](Options::with_name), [reason](Options::with_reason) and [process ID](Options::with_pid) describe this
+    /// The [name](Options::with_name) and [reason](Options::with_reason) describe this
     /// locker to operators. The name defaults to that of the executable. An [inspect-only](Options::with_inspect_only)
     /// locker doesn't create the directory. Without the [recovery pause](Options::with_recovery_pause), a waiter
     /// doesn't give the holder of a deleted file time to stop. The other options have no effect, because file locks
@@ -134,13 +131,14 @@ impl FileLocker {
     ///
     /// # Errors
     ///
+    /// - [`Busy`](lock_core::ErrorKind::Busy): the key is held.
     /// - [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     /// - [`Closed`](lock_core::ErrorKind::Closed): [`close`](Locker::close) was called.
     /// - [`Auth`](lock_core::ErrorKind::Auth): this user cannot write to the directory or to the key's lock file.
     /// - [`Unavailable`](lock_core::ErrorKind::Unavailable): the disk is full, or too many files are open.
     /// - [`UnsafeConfig`](lock_core::ErrorKind::UnsafeConfig): the key's path exists but is not a lock file.
-    pub fn try_lock_now(&self, key: &str) -> Result<Option<LockGuard>> {
-        self.backend().try_now(&Key::new(key)?, Mode::Exclusive)
+    pub fn try_lock_now(&self, key: &str) -> Result<LockGuard> {
+        self.backend().try_now(&Key::new(key)?, Mode::Exclusive)?.ok_or_else(|| already_held(key))
     }
 
     /// The synchronous version of [`try_lock_shared`](Locker::try_lock_shared). It never waits for a holder, so you can
@@ -149,8 +147,8 @@ impl FileLocker {
     /// # Errors
     ///
     /// Same as [`try_lock_now`](Self::try_lock_now).
-    pub fn try_lock_shared_now(&self, key: &str) -> Result<Option<LockGuard>> {
-        self.backend().try_now(&Key::new(key)?, Mode::Shared)
+    pub fn try_lock_shared_now(&self, key: &str) -> Result<LockGuard> {
+        self.backend().try_now(&Key::new(key)?, Mode::Shared)?.ok_or_else(|| already_held(key))
     }
 
     /// Returns the path of the lock file for `key`. You can use `lslocks` or `fuser` to see which process has locked
@@ -164,34 +162,6 @@ impl FileLocker {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     pub fn path(&self, key: &str) -> Result<PathBuf> {
         Ok(self.backend().path_of(&Key::new(key)?))
-    }
-
-    /// Returns the process that holds `key`, or the oldest reader of a shared lock. Returns `None` if the key is free,
-    /// or if its holder has left no description, like `flock(1)`. [`Locker::holder`] reports more details.
-    ///
-    /// Use this for messages only, because the lock may have been released by the time you read the result. To find out
-    /// whether a key is free, try to lock it.
-    ///
-    /// # Errors
-    ///
-    /// - [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
-    /// - [`Auth`](lock_core::ErrorKind::Auth): this user cannot read the key's lock file.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// fn show(locks: &lock_file::FileLocker) -> lock_file::Result<()> {
-    ///     if let Some(holder) = locks.holder("backup")? {
-    ///         println!("busy: {holder}"); // such as `backup, pid 812, for 40s`
-    ///     }
-    ///     Ok(())
-    /// }
-    /// ```
-    pub fn holder(&self, key: &str) -> Result<Option<Holder>> {
-        let key = Key::new(key)?;
-        let holder = admin::holder(self.backend(), &key).map_err(|error| error.with_key(&key))?;
-        let identity: Option<Identity> = holder.and_then(|holder| holder.identity);
-        Ok(identity.map(|Identity { pid, name, since, .. }| Holder { pid, program: name, since }))
     }
 }
 

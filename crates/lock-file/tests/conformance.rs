@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Capabilities, Key, Options};
+use lock_core::{AnyLocker, Key, Options, inspect::Capabilities};
 use lock_file::FileLocker;
 use rustix::{
     fs::{FlockOperation, flock},

@@ -7,7 +7,7 @@ use std::{process::ExitCode, sync::LazyLock};
 
 use anyhow::{Result, anyhow, ensure};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Options};
+use lock_core::{AnyLocker, Key, Options, inspect::Capabilities};
 use lock_kube::KubeLocker;
 use lock_register::name_of;
 use serde_json::Value;

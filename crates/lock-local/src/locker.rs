@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use lock_core::{Capabilities, Key, LockGuard, Locker, Result};
+use lock_core::{
+    __private::{already_held, timed_out},
+    Key, LockGuard, Locker, Result,
+    inspect::Capabilities,
+};
 
 use crate::{
-    blocking::block_on,
+    block_on::block_on,
     store::{LocalBackend, queues::Mode},
 };
 
@@ -13,9 +17,9 @@ use crate::{
 ///
 /// It is cheap to clone. Clones share the same locks, but separately created lockers do not.
 ///
-/// It dereferences to [`Locker`], which has the async methods such as `lock`, `try_lock` and `try_lock_for`. In
+/// It dereferences to [`Locker`], which has the async methods such as `lock`, `try_lock` and `lock_timeout`. In
 /// synchronous code, use [`try_lock_now`](Self::try_lock_now), [`blocking_lock`](Self::blocking_lock) or
-/// [`blocking_try_lock_for`](Self::blocking_try_lock_for). Tasks and threads wait in the same queue.
+/// [`blocking_lock_timeout`](Self::blocking_lock_timeout). Tasks and threads wait in the same queue.
 ///
 /// Acquiring doesn't get slower with more waiters or holders. A semaphore can have any number of permits. If it has no
 /// more callers than permits, every caller gets one immediately.
@@ -26,19 +30,17 @@ use crate::{
 /// # Examples
 ///
 /// ```
-/// use std::time::Duration;
-/// use lock_local::LocalLocker;
+/// use lock_local::{ErrorKind, LocalLocker};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> lock_local::Result<()> {
 /// let locks = LocalLocker::new();
 /// let guard = locks.lock("orders/42").await?;
 ///
-/// assert!(locks.try_lock("orders/42").await?.is_none(), "busy is a value, not an error");
-/// let other = locks.try_lock_for("orders/43", Duration::from_secs(1)).await?;
-/// assert!(other.is_some(), "another key is another lock");
+/// assert_eq!(locks.try_lock("orders/42").await.unwrap_err().kind(), ErrorKind::Busy);
+/// let _other = locks.try_lock("orders/43").await?; // another key is another lock
 ///
 /// drop(guard);
-/// assert!(locks.try_lock("orders/42").await?.is_some());
+/// let _again = locks.try_lock("orders/42").await?;
 /// # Ok(()) }
 /// ```
 #[doc(alias("mutex", "keyed mutex"))]
@@ -60,10 +62,11 @@ impl LocalLocker {
     ///
     /// # Errors
     ///
+    /// - [`Busy`](lock_core::ErrorKind::Busy): the key is held.
     /// - [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     /// - [`Closed`](lock_core::ErrorKind::Closed): [`close`](Locker::close) was called.
-    pub fn try_lock_now(&self, key: &str) -> Result<Option<LockGuard>> {
-        self.backend().try_now(Key::new(key)?, Mode::Exclusive)
+    pub fn try_lock_now(&self, key: &str) -> Result<LockGuard> {
+        self.backend().try_now(Key::new(key)?, Mode::Exclusive)?.ok_or_else(|| already_held(key))
     }
 
     /// The synchronous version of [`lock`](Locker::lock). It blocks the thread until the key is free.
@@ -73,7 +76,7 @@ impl LocalLocker {
     ///
     /// # Errors
     ///
-    /// Same as [`try_lock_now`](Self::try_lock_now).
+    /// Same as [`try_lock_now`](Self::try_lock_now), except for `Busy`.
     ///
     /// # Examples
     ///
@@ -93,16 +96,14 @@ impl LocalLocker {
         block_on(self.lock(key), None).expect("without a timeout the wait ends with a result")
     }
 
-    /// The synchronous version of [`try_lock_for`](Locker::try_lock_for). It blocks the thread for at most `timeout`.
-    ///
-    /// Returns `Ok(None)` on timeout. That is not an error, so `?` does not catch it, and you must check the `Option`.
+    /// The synchronous version of [`lock_timeout`](Locker::lock_timeout). It blocks the thread for at most `timeout`.
     /// Like [`blocking_lock`](Self::blocking_lock), this must not be called from async code.
     ///
     /// # Errors
     ///
     /// Same as [`try_lock_now`](Self::try_lock_now).
-    pub fn blocking_try_lock_for(&self, key: &str, timeout: Duration) -> Result<Option<LockGuard>> {
-        block_on(self.lock(key), Some(timeout)).transpose()
+    pub fn blocking_lock_timeout(&self, key: &str, timeout: Duration) -> Result<LockGuard> {
+        block_on(self.lock(key), Some(timeout)).unwrap_or_else(|| Err(timed_out(key, timeout)))
     }
 
     /// The synchronous version of [`try_lock_shared`](Locker::try_lock_shared). It never blocks, so you can also call
@@ -111,8 +112,8 @@ impl LocalLocker {
     /// # Errors
     ///
     /// Same as [`try_lock_now`](Self::try_lock_now).
-    pub fn try_lock_shared_now(&self, key: &str) -> Result<Option<LockGuard>> {
-        self.backend().try_now(Key::new(key)?, Mode::Shared)
+    pub fn try_lock_shared_now(&self, key: &str) -> Result<LockGuard> {
+        self.backend().try_now(Key::new(key)?, Mode::Shared)?.ok_or_else(|| already_held(key))
     }
 
     /// The synchronous version of [`lock_shared`](Locker::lock_shared). It blocks the thread while a writer holds the
@@ -121,19 +122,18 @@ impl LocalLocker {
     ///
     /// # Errors
     ///
-    /// Same as [`try_lock_now`](Self::try_lock_now).
+    /// Same as [`try_lock_now`](Self::try_lock_now), except for `Busy`.
     pub fn blocking_lock_shared(&self, key: &str) -> Result<LockGuard> {
         block_on(self.lock_shared(key), None).expect("without a timeout the wait ends with a result")
     }
 
-    /// Like [`blocking_try_lock_for`](Self::blocking_try_lock_for), but for a [shared lock](Locker::lock_shared).
-    /// Returns `Ok(None)` on timeout.
+    /// Like [`blocking_lock_timeout`](Self::blocking_lock_timeout), but for a [shared lock](Locker::lock_shared).
     ///
     /// # Errors
     ///
     /// Same as [`try_lock_now`](Self::try_lock_now).
-    pub fn blocking_try_lock_shared_for(&self, key: &str, timeout: Duration) -> Result<Option<LockGuard>> {
-        block_on(self.lock_shared(key), Some(timeout)).transpose()
+    pub fn blocking_lock_shared_timeout(&self, key: &str, timeout: Duration) -> Result<LockGuard> {
+        block_on(self.lock_shared(key), Some(timeout)).unwrap_or_else(|| Err(timed_out(key, timeout)))
     }
 
     /// Returns the number of keys that are held or waited for. The count is approximate while other threads are

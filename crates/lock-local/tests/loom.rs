@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_local::{FencingToken, LocalLocker, LockGuard};
+use lock_local::{FencingToken, LocalLocker, LockGuard, OptionalExt};
 use loom::{
     future::block_on,
     model::Builder,
@@ -118,7 +118,7 @@ fn a_writer_that_gives_up_wakes_the_reader_behind_it() {
             let locks = locks.clone();
             move || locks.blocking_lock_shared(KEY).map(drop).unwrap()
         });
-        assert!(locks.blocking_try_lock_for(KEY, Duration::ZERO).unwrap().is_none());
+        assert!(locks.blocking_lock_timeout(KEY, Duration::ZERO).optional().unwrap().is_none());
         reader.join().unwrap();
         drop(guard);
     });
@@ -130,7 +130,7 @@ fn a_timeout_as_the_key_is_granted_loses_no_lock() {
         let guard = locks.blocking_lock(KEY).unwrap();
         let with_timeout = thread::spawn({
             let locks = locks.clone();
-            move || locks.blocking_try_lock_for(KEY, Duration::ZERO).map(drop).unwrap()
+            move || locks.blocking_lock_timeout(KEY, Duration::ZERO).optional().map(drop).unwrap()
         });
         let without_timeout = thread::spawn({
             let locks = locks.clone();

@@ -10,7 +10,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{AcquireEnd, AcquireOutcome, HoldEnd, HoldOutcome, Key, Observer};
+use lock_core::{
+    Key,
+    observe::{AcquireEnd, AcquireOutcome, HoldEnd, HoldOutcome, Observer},
+};
 use metrics::{Label, counter, gauge, histogram};
 
 /// An [`Observer`] that records lock counts and durations through the [`metrics`] crate.

@@ -1,6 +1,9 @@
 //! The names of all metrics and labels, as the README lists them.
 
-use lock_core::{AcquireOutcome, ErrorKind, HoldOutcome, LossReason};
+use lock_core::{
+    ErrorKind, LossReason,
+    observe::{AcquireOutcome, HoldOutcome},
+};
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 
 pub(crate) const ACQUIRE_DURATION: &str = "lock.acquire.duration";

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::{MemoryServer, MemoryStore};
-use lock_core::{AnyLocker, Key, Locker, Once, Options, Run, backend::Leased};
+use lock_core::{AnyLocker, Key, Locker, Once, OptionalExt, Options, Run, backend::Leased};
 use lock_local::{LocalLocker, testing::TestLocker};
 use lock_metrics::LockMetrics;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -107,7 +107,7 @@ async fn only_shared_locks_have_a_mode() -> Result<()> {
     let locks = LocalLocker::new().observed(LockMetrics::new().by_class(|_| "modes"));
     let _held = (locks.lock("a").await?, locks.lock_shared("b").await?, locks.lock_shared("b").await?);
     locks.lock_shared("b").await?.release().await?;
-    ensure!(locks.try_lock_shared("a").await?.is_none());
+    ensure!(locks.try_lock_shared("a").await.optional()?.is_none());
     let scrape: String = recorder.handle().render();
     for expected in [
         r#"lock_held{class="modes"} 1"#,
@@ -133,7 +133,7 @@ async fn a_semaphore_has_one_class_and_counts_calls_and_permits() -> Result<()> 
     let key = detached.key().clone();
     detached.detach("job", Duration::from_secs(60)).await?;
     let held = (locks.resume(key, "job").await?, gpus.acquire_many(3).await?);
-    ensure!(gpus.try_acquire().await?.is_none());
+    ensure!(gpus.try_acquire().await.optional()?.is_none());
     let assert_exported = |lines: &[&str]| {
         let scrape: String = recorder.handle().render();
         assert!(!scrape.contains("gpu#"), "an internal key is in\n{scrape}");
@@ -170,11 +170,11 @@ async fn emit_all_metrics() -> Result<()> {
         time::sleep(Duration::from_millis(5)).await; // why: the lock is renewed, or lost
         ensure!(guard.is_held(), "the lock was lost before its first renewal: {:?}", guard.loss_reason());
     }
-    ensure!(locks.try_lock("orders/1").await?.is_none());
+    ensure!(locks.try_lock("orders/1").await.optional()?.is_none());
     server.forget(&Key::new("orders/1")?);
     ensure!(guard.release().await.is_err());
     server.pause();
-    ensure!(locks.try_lock("orders/2").await.is_err());
+    ensure!(locks.try_lock("orders/2").await.optional().is_err());
     server.resume();
 
     let local = TestLocker::new().observed(metrics());

@@ -3,9 +3,10 @@
 use std::io;
 
 use lock_core::{
+    __private::WithoutRepeats,
     Error,
     ErrorKind::{Auth, InvalidInput, Unavailable, Unexpected},
-    backend::{Effect, WithoutRepeats},
+    backend::Effect,
 };
 use mysql_async::{DriverError, Error as ClientError, IoError};
 

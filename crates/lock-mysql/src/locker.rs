@@ -3,8 +3,9 @@
 #[cfg(doc)]
 use lock_core::ErrorKind;
 use lock_core::{
-    Capabilities, Error, Locker, Options, Result,
+    Error, Locker, Options, Result,
     backend::{Leased, Precompiled},
+    inspect::Capabilities,
 };
 
 use crate::{config::Target, store::MysqlStore};

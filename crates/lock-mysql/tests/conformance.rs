@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Options};
+use lock_core::{AnyLocker, Key, Options, inspect::Capabilities};
 use lock_mysql::{
     MysqlLocker,
     mysql_async::{Conn, OptsBuilder, prelude::Queryable},

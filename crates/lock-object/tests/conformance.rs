@@ -5,8 +5,9 @@ use std::{process::ExitCode, sync::Arc};
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, HANG_TIMEOUT, options_with_ttl};
 use lock_core::{
-    AnyLocker, Capabilities, Key,
+    AnyLocker, Key,
     backend::{background_runtime, run_in},
+    inspect::Capabilities,
 };
 use lock_object::{ObjectLocker, ObjectRegister, Options};
 use lock_register::Register;

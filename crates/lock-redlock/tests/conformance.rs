@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key};
+use lock_core::{AnyLocker, Key, inspect::Capabilities};
 use lock_redlock::{Options, RedlockLocker};
 use test_cluster::{
     Persistence, Redis, eventually,

@@ -1,4 +1,5 @@
-//! The errors for unexpected script results. The client library's errors are classified in `error.rs` of `lock-redis-common`.
+//! The errors for unexpected script results. The client library's errors are classified in `error.rs` of
+//! `lock-redis-common`.
 
 use lock_core::{Error, ErrorKind};
 use lock_redis_common::Names;

@@ -16,8 +16,7 @@ use lock_redis_common::Target;
 ///
 /// # Errors
 ///
-/// Same as [`SetnxLocker::connect`](crate::SetnxLocker::connect), except that a server that may evict locks only
-/// causes a warning.
+/// Same as [`SetnxLocker::connect`](crate::SetnxLocker::connect).
 ///
 /// # Cancel safety
 ///

@@ -7,7 +7,7 @@ use std::{env, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Permit};
+use lock_core::{AnyLocker, Key, Permit, inspect::Capabilities};
 use lock_setnx::{Options, SetnxLocker};
 use test_cluster::{
     Persistence, Redis,

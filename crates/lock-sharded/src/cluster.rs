@@ -4,8 +4,9 @@ use std::{future::Future, ops::Deref, sync::Arc};
 
 use lock_any::Address;
 use lock_core::{
+    __private::is_wrapping,
     AnyLocker, CredentialProvider, Error, ErrorKind, Key, Locker, Options, Result,
-    backend::{BoxFuture, LockerContext, OwnerId, is_wrapping, with_timeout},
+    backend::{BoxFuture, LockerContext, OwnerId, with_timeout},
     movable::{Adoption, Marker, MovableBackend, Slot, SlotHold, SlotStore},
 };
 

@@ -27,11 +27,9 @@ use std::{
 };
 
 use lock_core::{
-    Error, FencingToken, Key, LockGuard, LossReason, Options, Result,
-    backend::{
-        BootInstant, BoxFuture, Cleanups, Durability, Hold, OwnerId, Release, RunningCleanup, Validity,
-        no_detach, no_records,
-    },
+    __private::{Cleanups, RunningCleanup},
+    Error, FencingToken, Key, LockGuard, LossReason, Result,
+    backend::{BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, no_detach, no_records},
     movable::{ClusterName, Epoch, hold_of},
 };
 use tokio::{
@@ -48,17 +46,14 @@ const UNCAPPED: Duration = Duration::from_secs(1 << 32);
 pub(crate) struct Holds {
     /// Indexed by owner ID, which is unique to each acquire.
     by_owner: Mutex<HashMap<Option<OwnerId>, Weak<ShardedHold>>>,
-    /// When each lock was acquired. This is only recorded if there is a maximum hold time.
-    acquired_at: Option<Mutex<HashMap<Option<OwnerId>, BootInstant>>>,
     /// How long a release waits for the outcome of an adoption.
     adoption_timeout: Duration,
     cleanups: Arc<Cleanups>,
 }
 
 impl Holds {
-    pub(crate) fn new(adoption_timeout: Duration, options: &Options, cleanups: Arc<Cleanups>) -> Self {
-        let acquired_at = options.max_hold().map(|_| Mutex::default());
-        Self { by_owner: Mutex::default(), acquired_at, adoption_timeout, cleanups }
+    pub(crate) fn new(adoption_timeout: Duration, cleanups: Arc<Cleanups>) -> Self {
+        Self { by_owner: Mutex::default(), adoption_timeout, cleanups }
     }
 
     /// Wraps a `guard` from `cluster` in a guard that can migrate. The new guard owns `keep_alive`, so that the task
@@ -69,7 +64,8 @@ impl Holds {
         cluster: ClusterName,
         guard: LockGuard,
     ) -> LockGuard {
-        let hold = hold_of(guard);
+        let (hold, now) = (hold_of(guard), BootInstant::now());
+        let limit = hold.restart_max_hold(now).map_or(BootInstant::NEVER, |max_hold| now.after(max_hold));
         let hold = Arc::new(ShardedHold {
             holds: Arc::clone(self),
             _keep_alive: keep_alive,
@@ -77,14 +73,11 @@ impl Holds {
             token: hold.fencing_token(),
             owner: hold.owner(),
             validity: Validity::until(BootInstant::NEVER),
-            current: Mutex::new(Current { cluster, hold: Some(hold), final_loss: None }),
+            current: Mutex::new(Current { cluster, hold: Some(hold), limit, final_loss: None }),
             adoption: AsyncMutex::new(Ok(())),
             changed: Notify::new(),
             cleanup: Mutex::default(),
         });
-        if let Some(acquired_at) = &self.acquired_at {
-            locked(acquired_at).insert(hold.owner, BootInstant::now());
-        }
         locked(&self.by_owner).insert(hold.owner, Arc::downgrade(&hold));
         LockGuard::new(hold)
     }
@@ -118,6 +111,8 @@ struct Current {
     cluster: ClusterName,
     /// The hold on that cluster, or `None` once it was released or abandoned.
     hold: Option<Arc<dyn Hold>>,
+    /// When the lock reaches its maximum hold time, which a migration must not change.
+    limit: BootInstant,
     /// The loss that `hold` reported when it was removed.
     final_loss: Option<LossReason>,
 }
@@ -143,11 +138,6 @@ impl ShardedHold {
     pub(crate) fn cluster(&self) -> Option<ClusterName> {
         let current = locked(&self.current);
         current.hold.as_ref().map(|_| current.cluster.clone())
-    }
-
-    /// Returns when the lock was acquired, if it has a maximum hold time.
-    pub(crate) fn acquired_at(&self) -> Option<BootInstant> {
-        locked(self.holds.acquired_at.as_ref()?).get(&self.owner).copied()
     }
 
     /// Starts an adoption attempt, or returns `None` if the lock was lost or released. A later release waits until the
@@ -190,8 +180,8 @@ impl ShardedHold {
             if is_held && self.validity.extend(BootInstant::NEVER) {
                 current.cluster = cluster;
                 let new = hold_of(guard);
-                // The maximum hold time may have been restarted during the request.
-                self.acquired_at().and_then(|start| new.restart_max_hold(start));
+                // If this fails, the new hold reports the loss.
+                let _ = new.set_hold_limit(current.limit);
                 Ok(current.hold.replace(new))
             } else {
                 Err(guard)
@@ -245,9 +235,6 @@ impl ShardedHold {
         };
         self.changed.notify_waiters();
         locked(&self.holds.by_owner).remove(&self.owner);
-        if let Some(acquired_at) = &self.holds.acquired_at {
-            locked(acquired_at).remove(&self.owner);
-        }
         // The cluster's backend already logs the losses that it detects.
         if let Some(reason) = self.validity.reason()
             && hold.as_ref().is_some_and(|hold| hold.loss().is_none())
@@ -293,10 +280,18 @@ impl Hold for ShardedHold {
     }
 
     fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
-        let acquired_at = self.holds.acquired_at.as_ref()?;
-        let current = locked(&self.current);
-        locked(acquired_at).entry(self.owner).and_modify(|at| *at = start.max(*at));
-        current.hold.as_ref()?.restart_max_hold(start)
+        let mut current = locked(&self.current);
+        let max_hold = current.hold.as_ref()?.restart_max_hold(start)?;
+        current.limit = current.limit.max(start.after(max_hold));
+        Some(max_hold)
+    }
+
+    fn set_hold_limit(&self, at: BootInstant) -> Result<()> {
+        let mut current = locked(&self.current);
+        current.limit = at;
+        current.hold.as_ref().map_or(Ok(()), |hold| hold.set_hold_limit(at))?;
+        drop(current);
+        self.loss().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
     }
 
     fn loss(&self) -> Option<LossReason> {
@@ -380,7 +375,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use lock_conformance::log;
-    use lock_core::{ErrorKind, LossReason, Options};
+    use lock_core::{ErrorKind, LossReason, OptionalExt};
     use lock_local::LocalLocker;
 
     use super::Holds;
@@ -388,16 +383,16 @@ mod tests {
     #[tokio::test]
     async fn lost_guard_frees_its_key_without_being_dropped() -> lock_core::Result<()> {
         let locks = LocalLocker::new();
-        let holds = Arc::new(Holds::new(Duration::from_secs(1), &Options::default(), Arc::default()));
+        let holds = Arc::new(Holds::new(Duration::from_secs(1), Arc::default()));
         let guard = holds.add(Arc::new(()), "a".parse()?, locks.lock("orders").await?);
         let hold = holds.all().remove(0);
         hold.abandon_if_lost();
-        assert!(guard.is_held() && locks.try_lock("orders").await?.is_none());
+        assert!(guard.is_held() && locks.try_lock("orders").await.optional()?.is_none());
         log::capture();
         hold.validity.end(LossReason::NotOwner);
         hold.abandon_if_lost();
         assert_eq!(log::warnings_containing("orders").len(), 1, "the loss should be logged once");
-        assert!(!guard.is_held() && locks.try_lock("orders").await?.is_some());
+        assert!(!guard.is_held() && locks.try_lock("orders").await.optional()?.is_some());
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         Ok(())
     }

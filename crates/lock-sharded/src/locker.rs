@@ -16,10 +16,11 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::{OptionFuture, join, join_all};
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, LockGuard, Locker, Options, Result,
+    Error, ErrorKind, Key, LockGuard, Locker, Options, Result,
     backend::{
         Backend, BootInstant, Effect, Inspector, LeaseTiming, Precompiled, RetryPolicy, WaitingBackend,
     },
+    inspect::Capabilities,
     movable::{ClusterName, Epoch, Marker, NotOpen, Slot},
 };
 use tokio::time;
@@ -39,10 +40,10 @@ use crate::{
 
 /// A locker that spreads its keys over several clusters. It is cheap to clone, and clones share their connections.
 ///
-/// It dereferences to [`Locker`], which has the methods such as `lock`, `try_lock`, `try_lock_for` and `close`.
+/// It dereferences to [`Locker`], which has the methods such as `lock`, `try_lock`, `lock_timeout` and `close`.
 ///
-/// To observe a locker, import `Observer` from `lock_sharded::lock_core`. `lock_sharded::Observer` is a different
-/// trait.
+/// To observe a locker, import `Observer` from `lock_sharded::lock_core`. `lock_sharded::observe::Observer` is a
+/// different trait.
 ///
 /// # Guarantees
 ///
@@ -81,7 +82,7 @@ pub struct ShardedBackend {
 
 impl ShardedLocker {
     /// What this backend supports and guarantees on any clusters. If all of them are etcd or ZooKeeper, a connected
-    /// locker reports the stronger [`TokenOrder::Cluster`](crate::TokenOrder::Cluster).
+    /// locker reports the stronger [`TokenOrder::Cluster`](crate::inspect::TokenOrder::Cluster).
     pub const CAPABILITIES: Capabilities = crate::state::CAPABILITIES;
 
     /// Connects to every cluster in the map, and reads which slots each has open.

@@ -163,9 +163,6 @@ async fn adopt_hold(member: &Member, hold: &ShardedHold, to: &ClusterName, next:
     let mut adoption = member.adoption(hold.key().clone(), owner);
     let mut is_uncertain = false;
     while let Some(mut outcome) = hold.start_adoption().await {
-        if let Some(acquired_at) = hold.acquired_at() {
-            adoption.set_acquired_at(acquired_at);
-        }
         let result = tokio::select! {
             biased;
             () = hold.ended_before_request() => return,

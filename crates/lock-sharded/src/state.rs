@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Result, Scope, TokenOrder, Waiting,
+    Error, ErrorKind, Result,
     backend::{LeaseTiming, RetryPolicy},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
     movable::{ClusterName, Epoch, Slot},
 };
 use tokio::{
@@ -59,7 +60,7 @@ impl Shared {
         capabilities: Capabilities,
     ) -> Self {
         let cleanups = Arc::clone(&members.context.cleanups);
-        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, &members.options, cleanups));
+        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, cleanups));
         Self {
             members,
             timing,

@@ -1,6 +1,6 @@
 //! The locker that users call.
 
-use lock_core::{Capabilities, Key, LockGuard, Locker, Result};
+use lock_core::{__private::already_held, Key, LockGuard, Locker, Result, inspect::Capabilities};
 
 use crate::store::TryBackend;
 
@@ -9,19 +9,19 @@ use crate::store::TryBackend;
 /// It is cheap to clone. Clones share the same locks, but separately created lockers do not.
 ///
 /// It dereferences to [`Locker`], which has the async methods. If you convert it into an
-/// [`AnyLocker`](lock_core::AnyLocker), methods that wait, such as `lock` and `try_lock_for`, fail with
+/// [`AnyLocker`](lock_core::AnyLocker), methods that wait, such as `lock` and `lock_timeout`, fail with
 /// [`Unsupported`](lock_core::ErrorKind::Unsupported).
 ///
 /// # Examples
 ///
 /// ```
-/// use lock_trylock::TryLocker;
+/// use lock_trylock::{ErrorKind, TryLocker};
 ///
 /// let locks = TryLocker::new();
-/// let guard = locks.try_lock_now("orders/42")?.expect("the key is free");
-/// assert!(locks.try_lock_now("orders/42")?.is_none(), "busy is a value, not an error");
+/// let guard = locks.try_lock_now("orders/42")?;
+/// assert_eq!(locks.try_lock_now("orders/42").unwrap_err().kind(), ErrorKind::Busy);
 /// drop(guard);
-/// assert!(locks.try_lock_now("orders/42")?.is_some());
+/// let _again = locks.try_lock_now("orders/42")?;
 /// # Ok::<(), lock_trylock::Error>(())
 /// ```
 #[derive(Clone, Debug, Default)]
@@ -42,10 +42,11 @@ impl TryLocker {
     ///
     /// # Errors
     ///
+    /// - [`Busy`](lock_core::ErrorKind::Busy): the key is held.
     /// - [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     /// - [`Closed`](lock_core::ErrorKind::Closed): [`close`](Locker::close) was called.
-    pub fn try_lock_now(&self, key: &str) -> Result<Option<LockGuard>> {
-        self.backend().try_now(Key::new(key)?)
+    pub fn try_lock_now(&self, key: &str) -> Result<LockGuard> {
+        self.backend().try_now(Key::new(key)?)?.ok_or_else(|| already_held(key))
     }
 
     /// Returns the number of keys that are held. The count is approximate while other threads are acquiring or

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Capabilities, Key, Options};
+use lock_core::{AnyLocker, Key, Options, inspect::Capabilities};
 use lock_trylock::TryLocker;
 
 struct TryFixture(TryLocker);

@@ -4,8 +4,11 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Backoff, Capabilities, ErrorKind, Key, Options, Scope, TokenOrder, Waiting};
-use lock_trylock::TryLocker;
+use lock_core::{
+    AnyLocker, Backoff, ErrorKind, Key, Options,
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
+};
+use lock_trylock::{OptionalExt, TryLocker};
 
 struct RetryingFixture(TryLocker);
 
@@ -25,7 +28,7 @@ impl Fixture for RetryingFixture {
 
     /// A key that the retrying locker holds is also busy for the underlying locker.
     async fn traces(&self, key: &Key) -> Result<usize> {
-        match self.0.try_lock_now(key.as_str()) {
+        match self.0.try_lock_now(key.as_str()).optional() {
             Err(error) if error.kind() == ErrorKind::Closed => Ok(self.0.keys_in_use()),
             result => Ok(usize::from(result?.is_none())),
         }

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{
-    Error, ErrorKind, Options,
-    backend::{Effect, WithoutRepeats},
-};
+use lock_core::{__private::WithoutRepeats, Error, ErrorKind, Options, backend::Effect};
 use zookeeper_client::Error as Zk;
 
 use crate::config::{Target, invalid_address, query};

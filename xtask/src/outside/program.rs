@@ -3,7 +3,7 @@
 use std::{env, fs, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
-use lock_any::{Address, Options};
+use lock_any::{Address, OptionalExt, Options};
 use rustls::{ServerConfig, crypto::CryptoProvider};
 use tokio::{
     io,
@@ -42,8 +42,8 @@ async fn main() -> Result<()> {
 async fn check_locking(url: &str) -> Result<()> {
     let address = Address::new(url)?;
     let locks = address.clone().connect(Options::default().with_prefix("outside")).await?;
-    let guard = locks.try_lock("orders/42").await?.context("the key was already locked")?;
-    ensure!(locks.try_lock("orders/42").await?.is_none(), "a held lock was acquired a second time");
+    let guard = locks.try_lock("orders/42").await.context("the key was already locked")?;
+    ensure!(locks.try_lock("orders/42").await.optional()?.is_none(), "a held lock was acquired a second time");
     println!("{address}: acquired a lock with fencing token {}", guard.fencing_token());
     guard.release().await?;
     locks.close().await;

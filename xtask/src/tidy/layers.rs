@@ -6,7 +6,7 @@ use super::{
 };
 
 /// These modules only provide other names for the items of any layer. The empty one is the crate root.
-const FACADES: [&str; 3] = ["", "prelude", "__private"];
+const FACADES: [&str; 4] = ["", "prelude", "inspect", "__private"];
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let page = tree.find("ARCHITECTURE.md").map_or("", |file| &file.text);

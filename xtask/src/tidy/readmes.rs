@@ -54,7 +54,7 @@ fn check_links(tree: &Tree, readme: &File, lib: &File) -> Vec<Violation> {
             report(format!("the label {label} must be the path of the page that it links to"));
         } else if !tree.require(MANUAL_LINKS).text.contains(&format!("\"{label}\"")) {
             report(format!("add {label} to {MANUAL_LINKS}"));
-        } else if !lib.text.contains("::__manual_links!()]") {
+        } else if !lib.text.contains("::__manual_links!(") {
             report(format!("start {} with #![doc = lock_core::__manual_links!()]", lib.path));
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use lock_local::{AnyLocker, LockGuard};
+use lock_local::{AnyLocker, LockGuard, OptionalExt};
 use tokio::{runtime::Runtime, task::JoinSet, time};
 
 use crate::{
@@ -52,9 +52,9 @@ pub(crate) enum AcquireMethod {
 
 pub(crate) const ACQUIRE_METHODS: [(&str, AcquireMethod); 5] = [
     ("try_lock", AcquireMethod::Try),
-    ("try_lock_for, 0 ms", AcquireMethod::TryFor(Duration::ZERO)),
-    ("try_lock_for, 20 ms", AcquireMethod::TryFor(Duration::from_millis(20))),
-    ("try_lock_for, 1 s", AcquireMethod::TryFor(Duration::from_secs(1))),
+    ("lock_timeout, 0 ms", AcquireMethod::TryFor(Duration::ZERO)),
+    ("lock_timeout, 20 ms", AcquireMethod::TryFor(Duration::from_millis(20))),
+    ("lock_timeout, 1 s", AcquireMethod::TryFor(Duration::from_secs(1))),
     ("lock, dropped after 5 ms", AcquireMethod::DropAfter(Duration::from_millis(5))),
 ];
 
@@ -62,8 +62,8 @@ impl AcquireMethod {
     async fn acquire(self, locks: AnyLocker) -> lock_local::Result<Option<LockGuard>> {
         let key = load::key_name(SPARE_KEY);
         match self {
-            Self::Try => locks.try_lock(key).await,
-            Self::TryFor(timeout) => locks.try_lock_for(key, timeout).await,
+            Self::Try => locks.try_lock(key).await.optional(),
+            Self::TryFor(timeout) => locks.lock_timeout(key, timeout).await.optional(),
             Self::DropAfter(timeout) => time::timeout(timeout, locks.lock(key)).await.ok().transpose(),
         }
     }

@@ -1,7 +1,7 @@
 //! The `sqlx` example in the README of `lock-postgres`. It is tested here because this crate already builds `sqlx`.
 
 use anyhow::Result;
-use lock_postgres::{Options, PostgresLocker};
+use lock_postgres::{OptionalExt, Options, PostgresLocker};
 use sqlx::PgPool;
 use test_cluster::Postgres;
 
@@ -17,10 +17,10 @@ async fn lock_fence_works_with_a_sqlx_pool() -> Result<()> {
     let mut transaction = pool.begin().await?;
     fence().execute(&mut *transaction).await?;
     guard.release().await?;
-    assert!(locks.try_lock("orders/42").await?.is_none(), "the transaction is still open");
+    assert!(locks.try_lock("orders/42").await.optional()?.is_none(), "the transaction is still open");
     transaction.commit().await?;
 
-    let _next = locks.try_lock("orders/42").await?.expect("the transaction has committed");
+    let _next = locks.try_lock("orders/42").await.expect("the transaction has committed");
     let error = fence().execute(&mut *pool.begin().await?).await.expect_err("the token is stale");
     assert_eq!(error.as_database_error().and_then(|error| error.code()).as_deref(), Some("LOST0"));
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Result};
+use lock_core::{AnyLocker, ErrorKind, Evict, Result, inspect::Identity};
 use tokio::time;
 
 use crate::{

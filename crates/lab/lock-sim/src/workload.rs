@@ -2,7 +2,7 @@
 
 use std::{fmt, slice, time::Duration};
 
-use lock_core::{AnyLocker, ErrorKind, LockGuard, Permit, Result};
+use lock_core::{AnyLocker, ErrorKind, LockGuard, OptionalExt, Permit, Result};
 
 use crate::rng::Rng;
 
@@ -93,20 +93,24 @@ impl Request {
     pub(crate) async fn send(self, locks: AnyLocker) -> Result<Option<LockGuard>> {
         match (self.access, self.wait) {
             (Access::Exclusive(key), Wait::Forever) => locks.lock(key).await.map(Some),
-            (Access::Exclusive(key), Wait::For(timeout)) => locks.try_lock_for(key, timeout).await,
-            (Access::Exclusive(key), Wait::Never) => locks.try_lock(key).await,
+            (Access::Exclusive(key), Wait::For(timeout)) => locks.lock_timeout(key, timeout).await.optional(),
+            (Access::Exclusive(key), Wait::Never) => locks.try_lock(key).await.optional(),
             (Access::Exclusive(key), Wait::Resume) => match locks.resume(key, TICKET).await {
                 Err(error) if matches!(error.kind(), ErrorKind::Busy | ErrorKind::Lost) => Ok(None),
                 result => result.map(Some),
             },
             (Access::Shared(key), Wait::Forever) => locks.lock_shared(key).await.map(Some),
-            (Access::Shared(key), Wait::For(timeout)) => locks.try_lock_shared_for(key, timeout).await,
-            (Access::Shared(key), _) => locks.try_lock_shared(key).await,
+            (Access::Shared(key), Wait::For(timeout)) => {
+                locks.lock_shared_timeout(key, timeout).await.optional()
+            }
+            (Access::Shared(key), _) => locks.try_lock_shared(key).await.optional(),
             (Access::Permit(count), wait) => {
                 let permit: Option<Permit> = match wait {
                     Wait::Forever => Some(locks.permits(SEMAPHORE, count).acquire().await?),
-                    Wait::For(timeout) => locks.permits(SEMAPHORE, count).try_acquire_for(timeout).await?,
-                    _ => locks.permits(SEMAPHORE, count).try_acquire().await?,
+                    Wait::For(timeout) => {
+                        locks.permits(SEMAPHORE, count).acquire_timeout(timeout).await.optional()?
+                    }
+                    _ => locks.permits(SEMAPHORE, count).try_acquire().await.optional()?,
                 };
                 Ok(permit.map(Permit::into_guard))
             }

@@ -14,11 +14,11 @@ use std::{
 };
 
 use lock_core::{
-    AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Locker, LossReason, Options,
-    Result, Scope, TokenOrder, Waiting,
+    AnyLocker, Error, ErrorKind, FencingToken, Key, LockGuard, Locker, LossReason, Options, Result,
     backend::{
         Backend, Batches, BootInstant, BoxFuture, Hold, LeaseTiming, Release, RetryPolicy, WaitingBackend,
     },
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use serde::{Deserialize, Serialize};
 use test_cluster::scaled;

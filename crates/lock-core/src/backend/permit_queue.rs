@@ -52,9 +52,9 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    /// Fails if the key of any permit would be too long. `count` must not be zero.
+    /// Fails if the key of any permit would be too long.
     pub(crate) fn new(name: Key, count: usize) -> Result<Self> {
-        Key::new(&format!("{name}{PERMIT_MARK}{}", count - 1, name = name.as_str()))?;
+        Key::new(&format!("{name}{PERMIT_MARK}{}", count.saturating_sub(1), name = name.as_str()))?;
         Ok(Self { name, count })
     }
 
@@ -64,7 +64,8 @@ impl Semaphore {
         &self.name
     }
 
-    /// Returns the number of permits. Other clients may use the same name with a different count.
+    /// Returns the number of permits, which is at least 1 in every call to a backend. Other clients may use the same
+    /// name with a different count.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
@@ -79,6 +80,15 @@ impl Semaphore {
     /// Returns the key under which the callers of one locker wait. Callers with another count wait for other permits.
     pub(crate) fn wait_key(&self) -> Key {
         Key::new(&format!("{}#{}", self.name.as_str(), self.count)).expect("the key of a permit is longer")
+    }
+
+    /// The inverse of [`wait_key`](Self::wait_key).
+    pub(crate) fn of_wait_key(key: &Key) -> Self {
+        let (name, count) = key.as_str().rsplit_once('#').expect("a wait key ends with its count");
+        Self {
+            name: Key::new(name).expect("the name was a key"),
+            count: count.parse().expect("it was a number"),
+        }
     }
 
     /// Returns the key of a permit.

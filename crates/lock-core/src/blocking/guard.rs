@@ -91,6 +91,15 @@ impl BlockingGuard {
         self.guard().remaining()
     }
 
+    /// Limits how much longer this lock can be held, so that its key is freed if your thread hangs.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`LockGuard::limit_hold`].
+    pub fn limit_hold(&self, limit: Duration) -> Result<()> {
+        self.guard().limit_hold(limit)
+    }
+
     /// Returns why the lock was lost, or `None` if it is still held.
     #[must_use]
     pub fn loss_reason(&self) -> Option<LossReason> {

@@ -7,7 +7,7 @@ use crate::{
     backend::traits::WaitingBackend,
     blocking::{BlockingGuard, block_in_drop, block_on, runtime_to_wait_for},
     capabilities::Capabilities,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, OptionalExt, Result},
     holder::listing::LockHolder,
     locker::Locker,
 };
@@ -45,8 +45,8 @@ use crate::{
 /// worker thread, so prefer the async API there. As with `std::sync::Mutex`, you will deadlock if you wait for a key
 /// while the task that holds it, or is ahead of you in the queue, needs your thread to make progress.
 ///
-/// The one exception is the background thread itself, which can run an [`Observer`](crate::Observer). A call on that
-/// thread fails with [`Unsupported`](ErrorKind::Unsupported), because it would wait for itself.
+/// The one exception is the background thread itself, which can run an [`Observer`](crate::observe::Observer). A call
+/// on that thread fails with [`Unsupported`](ErrorKind::Unsupported), because it would wait for itself.
 ///
 /// # Deadlocks with rayon
 ///
@@ -151,7 +151,7 @@ impl BlockingLocker {
         key: impl AsRef<str>,
         work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        self.try_lock(key)?.map(|guard| guard.run_and_release(work)).transpose()
+        self.try_lock(key).optional()?.map(|guard| guard.run_and_release(work)).transpose()
     }
 
     /// Acquires the lock on `key`, blocking until the key is free.
@@ -188,32 +188,16 @@ impl BlockingLocker {
         block_on(async move { locker.resume(key, ticket).await }).map(BlockingGuard::new)
     }
 
-    /// Acquires the lock on `key` if it is free, and returns `None` if it is held.
+    /// Acquires the lock on `key` if it is free.
     ///
-    /// **`?` does not check the `Option`.** `let _guard = locks.try_lock(key)?;` compiles, and continues without the
-    /// lock when the key is held. Write `let Some(guard) = locks.try_lock(key)? else { .. }`, or use
-    /// [`try_with_lock`](Self::try_with_lock).
-    ///
-    /// On `lock-kube` and `lock-object`, this can block for one TTL to take over from a crashed holder, like
-    /// [`Locker::try_lock`].
+    /// This can block in the same cases as [`Locker::try_lock`] waits.
     ///
     /// # Errors
     ///
-    /// The same as [`Locker::try_lock`].
-    pub fn try_lock(&self, key: impl AsRef<str>) -> Result<Option<BlockingGuard>> {
+    /// [`Busy`](ErrorKind::Busy) if the key is held, and the other errors of [`Locker::try_lock`].
+    pub fn try_lock(&self, key: impl AsRef<str>) -> Result<BlockingGuard> {
         let (locker, key) = self.for_task(key.as_ref());
-        Ok(block_on(async move { locker.try_lock(&key).await })?.map(BlockingGuard::new))
-    }
-
-    /// Acquires the lock on `key`, and returns `None` if it is still held after `timeout`. As with
-    /// [`try_lock`](Self::try_lock), `?` does not check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Locker::try_lock_for`].
-    pub fn try_lock_for(&self, key: impl AsRef<str>, timeout: Duration) -> Result<Option<BlockingGuard>> {
-        let (locker, key) = self.for_task(key.as_ref());
-        Ok(block_on(async move { locker.try_lock_for(&key, timeout).await })?.map(BlockingGuard::new))
+        block_on(async move { locker.try_lock(&key).await }).map(BlockingGuard::new)
     }
 
     /// Like [`with_lock`](Self::with_lock), but with a [shared lock](Locker::lock_shared).
@@ -251,30 +235,14 @@ impl BlockingLocker {
         block_on(async move { locker.lock_shared_timeout(key, timeout).await }).map(BlockingGuard::new)
     }
 
-    /// Acquires a [shared lock](Locker::lock_shared) on `key` without waiting. Returns `None` if a writer holds the key
-    /// or is waiting for it. As with [`try_lock`](Self::try_lock), `?` does not check the `Option`.
+    /// Acquires a [shared lock](Locker::lock_shared) on `key` without waiting.
     ///
     /// # Errors
     ///
     /// The same as [`Locker::try_lock_shared`].
-    pub fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<Option<BlockingGuard>> {
+    pub fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<BlockingGuard> {
         let (locker, key) = self.for_task(key.as_ref());
-        Ok(block_on(async move { locker.try_lock_shared(key).await })?.map(BlockingGuard::new))
-    }
-
-    /// Acquires a [shared lock](Locker::lock_shared) on `key`, and returns `None` if that takes longer than `timeout`.
-    /// As with [`try_lock`](Self::try_lock), `?` does not check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Locker::try_lock_shared_for`].
-    pub fn try_lock_shared_for(
-        &self,
-        key: impl AsRef<str>,
-        timeout: Duration,
-    ) -> Result<Option<BlockingGuard>> {
-        let (locker, key) = self.for_task(key.as_ref());
-        Ok(block_on(async move { locker.try_lock_shared_for(key, timeout).await })?.map(BlockingGuard::new))
+        block_on(async move { locker.try_lock_shared(key).await }).map(BlockingGuard::new)
     }
 
     /// Returns who holds `key`, or `None` if the key is free. The result can be out of date immediately.

@@ -1,11 +1,14 @@
-//! The blocking API. Each call is spawned on the background runtime, and the caller waits on a `std` channel.
-//!
-//! The two obvious alternatives fail inside a tokio task: `Handle::block_on` panics there, and polling the future on
-//! the caller's thread hangs, because tokio defers some wakeups until the task yields.
+//! The API for synchronous code. Start with [`BlockingLocker`].
+
+// Each call is spawned on the background runtime, and the caller waits on a `std` channel. The two obvious alternatives
+// fail inside a tokio task: `Handle::block_on` panics there, and polling the future on the caller's thread hangs,
+// because tokio defers some wakeups until the task yields.
+
+// The reference lists the methods of `BlockingLocker` in this order.
+mod locker;
 
 mod guard;
 mod leader;
-mod locker;
 mod multi;
 mod once;
 mod permits;

@@ -37,7 +37,7 @@ impl BlockingLocker {
         block_on(async move { locker.lock_all_timeout(keys, timeout).await }).map(BlockingMultiGuard::new)
     }
 
-    /// Acquires the locks on all `keys`, and returns `None` if any of them is held. `?` does not check the `Option`.
+    /// Acquires the locks on all `keys` without waiting.
     ///
     /// # Errors
     ///
@@ -45,24 +45,9 @@ impl BlockingLocker {
     pub fn try_lock_all<K: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = K>,
-    ) -> Result<Option<BlockingMultiGuard>> {
+    ) -> Result<BlockingMultiGuard> {
         let (locker, keys) = self.all_for_task(keys);
-        Ok(block_on(async move { locker.try_lock_all(keys).await })?.map(BlockingMultiGuard::new))
-    }
-
-    /// Like [`try_lock_all`](Self::try_lock_all), but waits for at most `timeout` in total.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Locker::try_lock_all_for`](crate::Locker::try_lock_all_for).
-    pub fn try_lock_all_for<K: AsRef<str>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-        timeout: Duration,
-    ) -> Result<Option<BlockingMultiGuard>> {
-        let (locker, keys) = self.all_for_task(keys);
-        Ok(block_on(async move { locker.try_lock_all_for(keys, timeout).await })?
-            .map(BlockingMultiGuard::new))
+        block_on(async move { locker.try_lock_all(keys).await }).map(BlockingMultiGuard::new)
     }
 
     fn all_for_task<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> (AnyLocker, Vec<String>) {
@@ -72,7 +57,7 @@ impl BlockingLocker {
 
 /// A [`MultiGuard`] for synchronous code, returned by [`BlockingLocker::lock_all`].
 ///
-/// Like a [`BlockingGuard`](crate::BlockingGuard), it waits for the releases when you drop it.
+/// Like a [`BlockingGuard`](crate::blocking::BlockingGuard), it waits for the releases when you drop it.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the locks immediately"]
 pub struct BlockingMultiGuard {
@@ -111,6 +96,15 @@ impl BlockingMultiGuard {
         self.guard().remaining()
     }
 
+    /// Limits how much longer all locks can be held.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`MultiGuard::limit_hold`].
+    pub fn limit_hold(&self, limit: Duration) -> Result<()> {
+        self.guard().limit_hold(limit)
+    }
+
     /// Blocks until any of the locks is lost or `timeout` has passed, and returns `true` if a lock was lost.
     #[must_use = "`true` means that a lock was lost"]
     pub fn wait_lost(&self, timeout: Duration) -> bool {
@@ -134,7 +128,7 @@ impl BlockingMultiGuard {
     ///
     /// # Errors
     ///
-    /// The same as [`BlockingGuard::run_and_release`](crate::BlockingGuard::run_and_release).
+    /// The same as [`BlockingGuard::run_and_release`](crate::blocking::BlockingGuard::run_and_release).
     pub fn run_and_release<T, E: From<Error>>(
         self,
         work: impl FnOnce(&Self) -> Result<T, E>,

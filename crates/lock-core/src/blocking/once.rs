@@ -39,31 +39,26 @@ impl BlockingLocker {
         block_on(async move { locker.once(&key, &run).await }).map(BlockingOnce::new)
     }
 
-    /// Like [`once`](Self::once), but returns `None` instead of waiting if another process holds the job's lock.
+    /// Like [`once`](Self::once), but doesn't wait if another process holds the job's lock.
     ///
     /// # Errors
     ///
     /// The same as [`Locker::try_once`](crate::Locker::try_once).
-    pub fn try_once(&self, key: impl AsRef<str>, run: &Run) -> Result<Option<BlockingOnce>> {
+    pub fn try_once(&self, key: impl AsRef<str>, run: &Run) -> Result<BlockingOnce> {
         let (locker, key) = self.for_task(key.as_ref());
         let run = run.clone();
-        Ok(block_on(async move { locker.try_once(&key, &run).await })?.map(BlockingOnce::new))
+        block_on(async move { locker.try_once(&key, &run).await }).map(BlockingOnce::new)
     }
 
-    /// Like [`once`](Self::once), but returns `None` if another process still holds the job's lock after `timeout`.
+    /// Like [`once`](Self::once), but waits for at most `timeout`.
     ///
     /// # Errors
     ///
-    /// The same as [`Locker::try_once_for`](crate::Locker::try_once_for).
-    pub fn try_once_for(
-        &self,
-        key: impl AsRef<str>,
-        run: &Run,
-        timeout: Duration,
-    ) -> Result<Option<BlockingOnce>> {
+    /// The same as [`Locker::once_timeout`](crate::Locker::once_timeout).
+    pub fn once_timeout(&self, key: impl AsRef<str>, run: &Run, timeout: Duration) -> Result<BlockingOnce> {
         let (locker, key) = self.for_task(key.as_ref());
         let run = run.clone();
-        Ok(block_on(async move { locker.try_once_for(&key, &run, timeout).await })?.map(BlockingOnce::new))
+        block_on(async move { locker.once_timeout(&key, &run, timeout).await }).map(BlockingOnce::new)
     }
 
     /// Returns the last completed run and the last failure of each schedule of the job `key`.

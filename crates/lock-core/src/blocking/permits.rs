@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Deref, time::Duration};
 use crate::{
     blocking::{BlockingGuard, BlockingLocker, BlockingMultiGuard, block_on},
     error::{Error, Result},
+    holder::listing::LockHolder,
     permits::{MultiPermit, Permit, Permits},
     recipes::outcome::Outcome,
     token::FencingToken,
@@ -60,27 +61,17 @@ impl BlockingPermits {
         block_on(async move { permits.acquire_timeout(timeout).await }).map(BlockingPermit::new)
     }
 
-    /// Acquires a permit if one is free, and returns `None` otherwise. `?` does not check the `Option`.
+    /// Acquires a permit if one is free.
     ///
     /// # Errors
     ///
     /// The same as [`Permits::try_acquire`].
-    pub fn try_acquire(&self) -> Result<Option<BlockingPermit>> {
+    pub fn try_acquire(&self) -> Result<BlockingPermit> {
         let permits = self.permits.clone();
-        Ok(block_on(async move { permits.try_acquire().await })?.map(BlockingPermit::new))
+        block_on(async move { permits.try_acquire().await }).map(BlockingPermit::new)
     }
 
-    /// Acquires a permit, and returns `None` if none becomes free within `timeout`. `?` does not check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Permits::try_acquire_for`].
-    pub fn try_acquire_for(&self, timeout: Duration) -> Result<Option<BlockingPermit>> {
-        let permits = self.permits.clone();
-        Ok(block_on(async move { permits.try_acquire_for(timeout).await })?.map(BlockingPermit::new))
-    }
-
-    /// Acquires `n` permits, blocking until it has all of them. There is no form with a timeout.
+    /// Acquires `n` permits, blocking until it has all of them.
     ///
     /// # Errors
     ///
@@ -90,14 +81,43 @@ impl BlockingPermits {
         block_on(async move { permits.acquire_many(n).await }).map(BlockingMultiPermit::new)
     }
 
-    /// Acquires `n` permits without waiting, or returns `None`. `?` does not check the `Option`.
+    /// Acquires `n` permits, and returns an error if that takes longer than `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::acquire_many_timeout`].
+    pub fn acquire_many_timeout(&self, n: usize, timeout: Duration) -> Result<BlockingMultiPermit> {
+        let permits = self.permits.clone();
+        block_on(async move { permits.acquire_many_timeout(n, timeout).await }).map(BlockingMultiPermit::new)
+    }
+
+    /// Acquires `n` permits without waiting.
     ///
     /// # Errors
     ///
     /// The same as [`Permits::try_acquire_many`].
-    pub fn try_acquire_many(&self, n: usize) -> Result<Option<BlockingMultiPermit>> {
+    pub fn try_acquire_many(&self, n: usize) -> Result<BlockingMultiPermit> {
         let permits = self.permits.clone();
-        Ok(block_on(async move { permits.try_acquire_many(n).await })?.map(BlockingMultiPermit::new))
+        block_on(async move { permits.try_acquire_many(n).await }).map(BlockingMultiPermit::new)
+    }
+
+    /// Changes the number of permits for this value and its clones, including the calls that are already waiting.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::set_count`].
+    pub fn set_count(&self, count: usize) -> Result<()> {
+        self.permits.set_count(count)
+    }
+
+    /// Returns the current holders of the permits.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::holders`].
+    pub fn holders(&self) -> Result<Vec<LockHolder>> {
+        let permits = self.permits.clone();
+        block_on(async move { permits.holders().await })
     }
 }
 

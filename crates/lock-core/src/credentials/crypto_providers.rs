@@ -23,7 +23,7 @@ macro_rules! crypto_providers {
         #[allow(deprecated, reason = "rustls deprecates ring, but applications still enable it")]
         {
             use ::rustls::crypto::*;
-            $crate::backend::CryptoProviders::<CryptoProvider> {
+            $crate::__private::CryptoProviders::<CryptoProvider> {
                 installed: CryptoProvider::get_default().cloned(),
                 ring: ring::default_provider().into(),
                 aws_lc: aws_lc_rs::default_provider().into(),

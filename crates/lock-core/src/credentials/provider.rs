@@ -111,9 +111,8 @@ impl CredentialProvider {
     }
 }
 
-/// # Methods for backends
-///
-/// Applications don't call these methods.
+// The methods that backends call.
+#[doc(hidden)]
 impl CredentialProvider {
     /// Returns the last credential, and refreshes it in the background if that is due. This only waits for the function
     /// if there is no unexpired credential.
@@ -136,7 +135,6 @@ impl CredentialProvider {
 
     /// Like [`current`](Self::current), but an [`Error`] from the function keeps its kind. Our own providers use this
     /// before they first connect, when a missing command is a configuration error and not an outage.
-    #[doc(hidden)]
     pub async fn initial(&self) -> Result<Credential> {
         self.current().await.map_err(|error| {
             let cause: Option<&Error> = error.source().and_then(|cause| cause.downcast_ref());

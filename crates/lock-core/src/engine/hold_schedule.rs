@@ -1,19 +1,10 @@
 //! The holds that have a maximum hold time, in the order of their limits. `max_hold.rs` enforces the limits.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
 
-use crate::{
-    token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex},
-};
+use crate::{token::FencingToken, util::clock::BootInstant};
 
-/// A locker's maximum hold time, and the holds that it applies to.
-pub(super) struct MaxHold<H> {
-    pub(super) time: Duration,
-    pub(super) schedule: Mutex<Schedule<H>>,
-}
-
-pub(super) struct Schedule<H> {
+pub(super) struct HoldSchedule<H> {
     /// The holds that have not reached their limit.
     pub(super) running: BTreeMap<Limit, (H, FencingToken)>,
     /// The holds that have reached their limit, and whose claims have not been undone.
@@ -30,14 +21,13 @@ pub(super) struct Limit {
     pub(super) sequence: u64,
 }
 
-impl<H> MaxHold<H> {
-    pub(super) fn new(time: Duration) -> Arc<Self> {
-        let schedule = Schedule {
+impl<H> HoldSchedule<H> {
+    pub(super) fn new() -> Self {
+        Self {
             running: BTreeMap::new(),
             expired: BTreeMap::new(),
             next_sequence: 0,
             wake_at: BootInstant::NEVER,
-        };
-        Arc::new(Self { time, schedule: Mutex::new(schedule) })
+        }
     }
 }

@@ -19,11 +19,12 @@ use tokio::{
 };
 
 use crate::{
-    Capabilities, FencingToken, Key, LockGuard, Locker, Options, Result, Scope, TokenOrder, Waiting,
+    FencingToken, Key, LockGuard, Locker, Options, Result,
     backend::{
         AcquireReply, Backend, Claim, LeaseStore, Leased, Mode, ReleaseListener, Released, Renewal,
         WaitingStore, with_background,
     },
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 
 const HELD: &str = "held";
@@ -184,7 +185,7 @@ async fn attempts_and_releases_cannot_fill_the_connection_ahead_of_a_renewal() -
     let server = Arc::new(Server { resumed: 1.into(), ..Server::default() });
     let locks = locker(&server, HOUR / 3)?;
     let mut calls = Vec::new();
-    for guard in try_join_all((0..WAITERS).map(|_| locks.try_lock(HELD))).await?.into_iter().flatten() {
+    for guard in try_join_all((0..WAITERS).map(|_| locks.try_lock(HELD))).await? {
         calls.extend([guard.release().map(drop).boxed(), locks.try_lock("other").map(drop).boxed()]);
     }
     assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));

@@ -15,7 +15,7 @@ const MAX_CHARS: usize = 200;
 /// # Examples
 ///
 /// ```
-/// use lock_core::Identity;
+/// use lock_core::inspect::Identity;
 ///
 /// let identity = Identity::here("billing").with_reason("db upgrade, ask ann");
 /// assert!(identity.to_string().starts_with("billing on "));

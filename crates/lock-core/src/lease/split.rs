@@ -1,22 +1,26 @@
 //! Lets the readers of one locker that waited together use a single lease.
+//!
+//! Each reader has its own maximum hold time. The lease has the latest of them.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    collections::BTreeSet,
+    mem,
+    pin::pin,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use futures_util::future::select;
+
 use crate::{
     claim::OwnerId,
-    error::{Result, no_detach},
+    error::{Error, Result, no_detach},
     guard::{Durability, Hold, LockGuard, Release},
     key::Key,
     shard::slot::Epoch,
     token::FencingToken,
-    util::{clock::BootInstant, future::BoxFuture},
-    validity::LossReason,
+    util::{clock::BootInstant, future::BoxFuture, mutex::Mutex},
+    validity::{LossReason, Validity},
 };
 
 /// Turns a shared lock into `readers` guards. The lock is released together with the last of them.
@@ -24,20 +28,56 @@ pub(super) fn split(guard: LockGuard, readers: usize) -> Vec<LockGuard> {
     if readers <= 1 {
         return vec![guard];
     }
-    let hold: Arc<dyn Hold> = Arc::new(SplitHold { hold: guard.into_hold(), guards: readers.into() });
-    (0..readers).map(|_| LockGuard::new(Arc::clone(&hold))).collect()
+    let (hold, now) = (guard.into_hold(), BootInstant::now());
+    let max_hold: Option<Duration> = hold.restart_max_hold(now);
+    let limit = max_hold.map_or(BootInstant::NEVER, |max_hold| now.after(max_hold));
+    let sorted = (0..readers).map(|index| (limit, index)).collect();
+    let limits = Arc::new(Mutex::new(Limits { by_reader: vec![limit; readers], sorted }));
+    let reader = |index| SplitHold {
+        hold: Arc::clone(&hold),
+        limits: Arc::clone(&limits),
+        max_hold,
+        index,
+        validity: Validity::until(limit),
+        first_loss: OnceLock::new(),
+    };
+    (0..readers).map(|index| LockGuard::new(Arc::new(reader(index)))).collect()
 }
 
+/// When each reader reaches its maximum hold time.
+struct Limits {
+    by_reader: Vec<BootInstant>,
+    /// The limits and indexes of the readers whose guards have not been released or dropped.
+    sorted: BTreeSet<(BootInstant, usize)>,
+}
+
+/// The hold of one reader.
 struct SplitHold {
     hold: Arc<dyn Hold>,
-    /// The number of guards that have not been released or dropped.
-    guards: AtomicUsize,
+    limits: Arc<Mutex<Limits>>,
+    max_hold: Option<Duration>,
+    index: usize,
+    /// Expires at this reader's limit.
+    validity: Validity,
+    first_loss: OnceLock<LossReason>,
 }
 
 impl SplitHold {
-    /// Counts one guard as gone, and returns whether it was the last.
+    /// Counts this reader as gone, and returns whether it was the last.
     fn remove_guard(&self) -> bool {
-        self.guards.fetch_sub(1, Ordering::AcqRel) == 1
+        let mut limits = self.limits.lock();
+        let limit = limits.by_reader[self.index];
+        limits.sorted.remove(&(limit, self.index));
+        let Some((latest, _)) = limits.sorted.last() else { return true };
+        if *latest < limit {
+            // This fails if the other readers are all overdue, which their own guards report.
+            let _ = self.hold.set_hold_limit(*latest);
+        }
+        false
+    }
+
+    fn check_held(&self) -> Result<()> {
+        self.loss().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(self.key())))
     }
 }
 
@@ -60,7 +100,7 @@ impl Hold for SplitHold {
     }
 
     fn remaining(&self) -> Duration {
-        self.hold.remaining()
+        self.hold.remaining().min(self.validity.remaining())
     }
 
     fn least_remaining(&self) -> Option<Duration> {
@@ -68,19 +108,33 @@ impl Hold for SplitHold {
     }
 
     fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
-        self.hold.restart_max_hold(start)
+        self.max_hold.inspect(|max_hold| _ = self.set_hold_limit(start.after(*max_hold)))
+    }
+
+    fn set_hold_limit(&self, at: BootInstant) -> Result<()> {
+        let mut limits = self.limits.lock();
+        if self.validity.extend(at) {
+            self.validity.cap(at);
+            let previous = mem::replace(&mut limits.by_reader[self.index], at);
+            if limits.sorted.remove(&(previous, self.index)) {
+                limits.sorted.insert((at, self.index));
+            }
+            limits.sorted.last().map_or(Ok(()), |(latest, _)| self.hold.set_hold_limit(*latest))?;
+        }
+        self.check_held()
     }
 
     fn loss(&self) -> Option<LossReason> {
-        self.hold.loss()
+        let loss = self.hold.loss().or_else(|| self.validity.reason().and(Some(LossReason::MaxHold)))?;
+        Some(*self.first_loss.get_or_init(|| loss))
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
-        self.hold.lost()
+        Box::pin(async { drop(select(self.hold.lost(), pin!(self.validity.ended())).await) })
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
-        self.hold.verify()
+        Box::pin(async { self.hold.verify().await.and_then(|()| self.check_held()) })
     }
 
     fn write_record<'a>(&'a self, text: &'a str, durability: Durability) -> BoxFuture<'a, Result<()>> {
@@ -102,7 +156,7 @@ impl Hold for SplitHold {
         let guard = LockGuard::new(Arc::clone(&self) as Arc<dyn Hold>);
         Release::Pending(Box::pin(async move {
             // A successful release means that the lock was held until now, which only the server can confirm.
-            if self.guards.load(Ordering::Acquire) > 1 {
+            if self.limits.lock().sorted.len() > 1 {
                 guard.verify().await?;
             }
             drop(guard.into_hold());

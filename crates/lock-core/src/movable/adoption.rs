@@ -62,12 +62,6 @@ pub trait Adoption: Send {
         token: FencingToken,
         holder_validity: &'a Validity,
     ) -> BoxFuture<'a, Result<Option<LockGuard>>>;
-
-    /// Sets when the original lock was acquired, so that its [maximum hold time](crate::Options::with_max_hold) doesn't
-    /// restart. The default does nothing.
-    fn set_acquired_at(&mut self, acquired_at: BootInstant) {
-        let _ = acquired_at;
-    }
 }
 
 /// Unwraps a guard, so that you can wrap its [`Hold`] in another guard. You must call either [`Hold::release`] or
@@ -85,7 +79,6 @@ struct PendingAdoption<B, S: HoldStore> {
     locker: Locker<B>,
     claim: Claim,
     uncertain: Option<PendingClaim<S>>,
-    acquired_at: Option<BootInstant>,
 }
 
 /// Implements [`MovableBackend`] for a backend whose [`HoldStore`] is `$held`, using its `PendingAdoption::try_once`.
@@ -108,7 +101,7 @@ macro_rules! movable_backend {
 
             fn adoption(locker: &Locker<Self>, key: Key, owner: OwnerId) -> Box<dyn Adoption> {
                 let claim = locker.backend().engine.new_claim(&key, false).adopting(owner);
-                Box::new(PendingAdoption { locker: locker.clone(), claim, uncertain: None, acquired_at: None })
+                Box::new(PendingAdoption { locker: locker.clone(), claim, uncertain: None })
             }
         }
 
@@ -120,10 +113,6 @@ macro_rules! movable_backend {
                 holder_validity: &'a Validity,
             ) -> BoxFuture<'a, Result<Option<LockGuard>>> {
                 Box::pin(self.try_once(epoch, token, holder_validity))
-            }
-
-            fn set_acquired_at(&mut self, acquired_at: BootInstant) {
-                self.acquired_at = Some(acquired_at);
             }
         }
     };
@@ -170,7 +159,7 @@ impl<Q: MovableQueue> PendingAdoption<Queued<Q>, StoreHandle<Q>> {
             Ok(Some(server_entry)) => {
                 entry.set_server_entry(server_entry);
                 let pending = self.uncertain.take().filter(|_| entry.validity.is_valid());
-                Ok(pending.map(|pending| pending.into_guard_since(token, self.acquired_at)))
+                Ok(pending.map(|pending| pending.into_guard(token)))
             }
             Ok(None) => Ok(None),
             Err(error) => {
@@ -203,7 +192,7 @@ impl<S: MovableLease> PendingAdoption<Leased<S>, S> {
                 lease.subject().set_token(token);
                 lease.grant(token, timing.ttl(), deadline);
                 engine.start_renewing_from(&lease, sent_at);
-                Ok(self.uncertain.take().map(|pending| pending.into_guard_since(token, self.acquired_at)))
+                Ok(self.uncertain.take().map(|pending| pending.into_guard(token)))
             }
             Ok(true) => {
                 let message = "the new cluster responded so late that too little of the lease was left";

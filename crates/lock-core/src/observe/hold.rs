@@ -101,6 +101,10 @@ impl Hold for ObservedHold {
         self.hold.restart_max_hold(start)
     }
 
+    fn set_hold_limit(&self, at: BootInstant) -> Result<()> {
+        self.hold.set_hold_limit(at).inspect_err(|_| _ = self.loss())
+    }
+
     fn loss(&self) -> Option<LossReason> {
         let loss = self.hold.loss();
         if let Some(reason) = loss {

@@ -1,4 +1,4 @@
-//! The `Observer` hook and its events, for metrics and logs.
+//! The [`Observer`] hook and its events, for metrics and logs.
 
 pub(crate) mod call;
 mod hold;
@@ -36,7 +36,7 @@ pub(crate) type Observers = Arc<[Arc<dyn Observer>]>;
 /// # Examples
 ///
 /// ```
-/// use lock_core::{AnyLocker, HoldEnd, HoldOutcome, Observer};
+/// use lock_core::{AnyLocker, observe::{HoldEnd, HoldOutcome, Observer}};
 ///
 /// /// Reports locks that were lost or nearly lost.
 /// struct Alarm;

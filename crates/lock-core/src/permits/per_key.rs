@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// N callers at most N − i are ever at index i or beyond, and none runs out of keys.
 fn keys(backend: &impl Backend, semaphore: &Semaphore) -> impl Iterator<Item = Key> + Send {
     let is_ordered = backend.capabilities().scope == Scope::Machine;
-    let start = if is_ordered { 0 } else { rand::rng().random_range(0..semaphore.count()) };
+    let start = if is_ordered { 0 } else { rand::rng().random_range(0..semaphore.count().max(1)) };
     (start..semaphore.count()).chain(0..start).map(|index| semaphore.key(index))
 }
 

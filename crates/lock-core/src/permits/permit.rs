@@ -23,10 +23,10 @@ use crate::{
 /// # Examples
 ///
 /// ```
-/// use lock_core::{Permits, Result};
+/// use lock_core::{OptionalExt, Permits, Result};
 ///
 /// async fn train(gpus: &Permits) -> Result<()> {
-///     let Some(permit) = gpus.try_acquire().await? else {
+///     let Some(permit) = gpus.try_acquire().await.optional()? else {
 ///         println!("all GPUs are in use");
 ///         return Ok(());
 ///     };
@@ -43,7 +43,7 @@ pub struct Permit {
 
 impl Permit {
     /// The number of permits per semaphore that every backend supports. Most support more, as
-    /// [`Capabilities::max_permits`](crate::Capabilities::max_permits) reports.
+    /// [`Capabilities::max_permits`](crate::inspect::Capabilities::max_permits) reports.
     pub const MAX_SLOTS: usize = DEFAULT_MAX_PERMITS;
 
     pub(super) fn new(guard: LockGuard, locker: LockerId) -> Self {

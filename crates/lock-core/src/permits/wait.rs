@@ -14,10 +14,12 @@ use crate::{
     error::{Error, ErrorKind, Result, locker_closed},
     guard::LockGuard,
     key::Key,
+    locker::Locker,
     nesting,
     permits::{
         Permits, can_skip_queue, per_key,
         permit::Permit,
+        queue_for,
         queued::{self, Tickets},
     },
     runtime::background::background_runtime,
@@ -38,7 +40,7 @@ impl<B: WaitingBackend> Permits<B> {
     ///
     /// # Errors
     ///
-    /// Same as [`try_acquire`](Self::try_acquire), but failed requests are first retried, as in
+    /// Those of [`try_acquire`](Self::try_acquire) except `Busy`, but failed requests are first retried, as in
     /// [`Locker::lock`](crate::Locker::lock). The call also fails with [`InvalidInput`](ErrorKind::InvalidInput) if it
     /// is [nested](crate::Locker::with_lock) in scopes that hold all permits.
     ///
@@ -54,8 +56,8 @@ impl<B: WaitingBackend> Permits<B> {
 
     /// Like [`acquire`](Self::acquire), but isn't reported to observers.
     pub(super) async fn wait_for_one(&self) -> Result<LockGuard> {
-        let (semaphore, list_key) = self.prepare_to_wait()?;
-        let call = Call::new(self, &semaphore, &list_key);
+        let list_key = self.prepare_to_wait()?.wait_key();
+        let call = Call::new(self, &list_key);
         let is_first = call.first.lock().is_some();
         let mut found = if is_first { call.search(None).await } else { Ok(None) };
         let policy = self.locks.backend().retry_policy();
@@ -93,35 +95,19 @@ impl<B: WaitingBackend> Permits<B> {
     ///
     /// Same as [`acquire`](Self::acquire).
     pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Permit> {
-        if let Some(permit) = self.try_acquire_for(timeout).await? {
-            return Ok(permit);
-        }
-        let message = format!("timed out after {timeout:?} waiting for a permit of a semaphore that is full");
-        Err(Error::new(ErrorKind::Busy, message).with_key(self.semaphore()?.name()))
-    }
-
-    /// Like [`acquire_timeout`](Self::acquire_timeout), but returns `Ok(None)` after the timeout.
-    ///
-    /// `Ok(None)` is not an error, so `?` does not catch it, and you must check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`acquire`](Self::acquire), except that transient errors are retried until `timeout`.
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`acquire`](Self::acquire).
-    pub async fn try_acquire_for(&self, timeout: Duration) -> Result<Option<Permit>> {
         if !timeout.is_zero() {
             self.check_not_nested(1)?;
         }
-        let guard = self.observe().end(self.wait_for_one_within(timeout).await)?;
-        Ok(guard.map(|guard| Permit::new(guard, self.locks.id())))
+        if let Some(guard) = self.observe().end(self.wait_for_one_within(timeout).await)? {
+            return Ok(Permit::new(guard, self.locks.id()));
+        }
+        let message = format!("timed out after {timeout:?} waiting for a permit of a semaphore that is full");
+        Err(Error::new(ErrorKind::Busy, message).without_effect().with_key(self.semaphore()?.name()))
     }
 
     async fn wait_for_one_within(&self, timeout: Duration) -> Result<Option<LockGuard>> {
-        let (semaphore, list_key) = self.prepare_to_wait()?;
-        let call = Call::new(self, &semaphore, &list_key);
+        let list_key = self.prepare_to_wait()?.wait_key();
+        let call = Call::new(self, &list_key);
         // A timeout of zero is the same as `try_acquire`, which retries if another caller takes its permit.
         let deadline: Option<Instant> = Instant::now().checked_add(timeout).filter(|_| !timeout.is_zero());
         let backend = self.locks.backend();
@@ -130,7 +116,7 @@ impl<B: WaitingBackend> Permits<B> {
         if let Some(guard) = wait.await? {
             return Ok(Some(guard));
         }
-        for key in self.attempted_keys(&semaphore) {
+        for key in self.attempted_keys(&self.semaphore()?) {
             warn_of_missed_takeover(backend, &key);
         }
         call.partial_failure.lock().take().map_or(Ok(None), Err)
@@ -138,36 +124,35 @@ impl<B: WaitingBackend> Permits<B> {
 
     /// Fails if the scopes around the caller hold so many permits that `n` more can never be free.
     pub(super) fn check_not_nested(&self, n: usize) -> Result<()> {
+        let count = self.count().current;
         let is_ours =
-            |key: &Key| key.permit().is_some_and(|(name, index)| name == self.name && index < self.count);
+            |key: &Key| key.permit().is_some_and(|(name, index)| name == self.name() && index < count);
         let holds = nesting::held_around(self.locks.id(), is_ours);
         // One permit can have several scopes.
         let held = holds.iter().map(|hold| hold.key()).collect::<BTreeSet<&Key>>().len();
-        if n <= self.count - held || n > self.count {
+        if n <= count - held || n > count {
             return Ok(());
         }
         let message = "cannot wait for permits that the scope around this call holds; semaphores are not reentrant, \
                        so acquire all permits in one call to `acquire_many`";
-        self.locks.reject_nested(&self.name, Mode::Exclusive, message)
+        self.locks.reject_nested(self.name(), Mode::Exclusive, message)
     }
 
-    /// Returns the semaphore, and the key of its wait list.
-    pub(super) fn prepare_to_wait(&self) -> Result<(Semaphore, Key)> {
+    /// Returns the semaphore, if the backend can wait for it.
+    pub(super) fn prepare_to_wait(&self) -> Result<Semaphore> {
         if self.locks.capabilities().waiting == Waiting::Never {
             let message = "this backend cannot wait for a permit; use `try_acquire`, or wrap the locker with \
                  `retrying`";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
-        let semaphore = self.semaphore()?;
-        let list_key = semaphore.wait_key();
-        Ok((semaphore, list_key))
+        self.semaphore()
     }
 }
 
 /// One call that may wait. It searches, joins the wait list, and starts over after a failure.
 struct Call<'a, B> {
     permits: &'a Permits<B>,
-    semaphore: &'a Semaphore,
+    /// The key of the wait list for the count with which the call started.
     list_key: &'a Key,
     /// The right to join the wait list at the front.
     first: Mutex<Option<First<'a>>>,
@@ -176,13 +161,14 @@ struct Call<'a, B> {
 }
 
 impl<'a, B: WaitingBackend> Call<'a, B> {
-    fn new(permits: &'a Permits<B>, semaphore: &'a Semaphore, list_key: &'a Key) -> Self {
+    fn new(permits: &'a Permits<B>, list_key: &'a Key) -> Self {
         let first = Mutex::new(permits.locks.permit_waiters().come_first(list_key));
-        Self { permits, semaphore, list_key, first, partial_failure: Mutex::default() }
+        Self { permits, list_key, first, partial_failure: Mutex::default() }
     }
 
     async fn search(&self, deadline: Option<Instant>) -> Result<Option<LockGuard>> {
-        *self.partial_failure.lock() = match self.permits.find(self.semaphore, deadline).await {
+        let semaphore = self.permits.semaphore()?;
+        *self.partial_failure.lock() = match self.permits.find(&semaphore, deadline).await {
             Ok(Some(guard)) => return Ok(Some(guard)),
             Ok(None) => None,
             // Another permit may come from the servers that respond.
@@ -195,23 +181,21 @@ impl<'a, B: WaitingBackend> Call<'a, B> {
     async fn queue(&self) -> Result<LockGuard> {
         let runtime = background_runtime()?;
         let first_attempt = self.first.lock().take().map(|first| (first, ()));
-        let contend = |contender: Contender, first_attempt: Option<()>| {
-            contend(self.permits.clone(), self.semaphore.clone(), contender, first_attempt.is_some())
-        };
-        self.permits.locks.permit_waiters().wait(self.list_key, &runtime, first_attempt, contend).await
+        let Permits { locks, shared } = self.permits;
+        let contend =
+            |contender, first_attempt: Option<()>| contend(locks.clone(), contender, first_attempt.is_some());
+        locks
+            .permit_waiters()
+            .wait_in(Some(&shared.waiters), self.list_key, &runtime, first_attempt, contend)
+            .await
     }
 }
 
 /// Acquires permits for the callers of `contender` until none is left. `are_held` is whether the first caller has just
 /// found all permits held.
-async fn contend<B: WaitingBackend>(
-    permits: Permits<B>,
-    semaphore: Semaphore,
-    contender: Contender,
-    are_held: bool,
-) {
-    let backend = permits.locks.backend();
-    if let Some(queue) = backend.permit_queue() {
+pub(super) async fn contend<B: WaitingBackend>(locks: Locker<B>, contender: Contender, are_held: bool) {
+    let (backend, semaphore) = (locks.backend(), Semaphore::of_wait_key(contender.key()));
+    if let Some(queue) = queue_for(backend, &semaphore) {
         let waiter = queue.waiter(&semaphore);
         let mut tickets = Tickets::default();
         match queued::serve(backend, &*waiter, &semaphore, &contender, &mut tickets).await {
@@ -223,7 +207,7 @@ async fn contend<B: WaitingBackend>(
             }
         }
     }
-    let mut is_closed = permits.locks.watch_close();
+    let mut is_closed = locks.watch_close();
     let result = tokio::select! {
         biased;
         _ = is_closed.wait_for(|is_closed| *is_closed) => Err(locker_closed().with_key(semaphore.name())),

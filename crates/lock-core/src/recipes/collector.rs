@@ -21,15 +21,6 @@ pub(crate) enum Collected {
     Only(usize),
 }
 
-impl Collected {
-    pub(crate) fn into_guard(self) -> Option<MultiGuard> {
-        match self {
-            Self::All(guard) => Some(guard),
-            Self::Only(_) => None,
-        }
-    }
-}
-
 /// The locks that a call has acquired so far.
 pub(crate) struct Collector {
     /// These keep in-process locks held, so they are dropped before the guards.

@@ -8,4 +8,3 @@ pub(crate) mod multi_guard;
 pub(crate) mod once;
 pub(crate) mod outcome;
 pub(crate) mod retry;
-pub(crate) mod scoped;

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use tokio::time::Instant;
 
 use crate::{
     backend::traits::{Backend, WaitingBackend},
     capabilities::Scope,
     claim::Mode,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, OptionalExt, Result, already_held, timed_out},
     guard::LockGuard,
     key::Key,
-    locker::{Locker, timed_out},
+    locker::Locker,
     recipes::{
         collector::{Collected, Collector},
         multi_guard::MultiGuard,
@@ -73,8 +73,10 @@ impl<B: WaitingBackend> Locker<B> {
         let keys = &sorted(keys)?;
         self.check_none_nested(keys)?;
         let lock = |index: usize| async move { self.lock(keys[index].as_str()).await.map(Some) };
-        let collected = self.lock_in_order(keys, true, lock).await?;
-        Ok(collected.into_guard().expect("a wait ends with a lock or with an error"))
+        match self.lock_in_order(keys, true, lock).await? {
+            Collected::All(guard) => Ok(guard),
+            Collected::Only(_) => unreachable!("a wait ends with a lock or with an error"),
+        }
     }
 
     /// Like [`lock_all`](Self::lock_all), but waits for at most `timeout` in total, and then returns an error.
@@ -96,54 +98,29 @@ impl<B: WaitingBackend> Locker<B> {
         keys: impl IntoIterator<Item = K>,
         timeout: Duration,
     ) -> Result<MultiGuard> {
-        let keys = sorted(keys)?;
-        match self.lock_each_for(&keys, timeout).await? {
-            Collected::All(guard) => Ok(guard),
-            Collected::Only(acquired) => Err(timed_out(&keys[acquired], timeout)),
+        let keys = &sorted(keys)?;
+        if !timeout.is_zero() {
+            self.check_none_nested(keys)?;
         }
-    }
-
-    /// Like [`lock_all_timeout`](Self::lock_all_timeout), but returns `Ok(None)` after the timeout.
-    ///
-    /// `Ok(None)` means that you hold none of the keys. It is not an error, so `?` does not catch it, and you must
-    /// check the `Option`.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`lock_all`](Self::lock_all).
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`lock_all`](Self::lock_all).
-    pub async fn try_lock_all_for<K: AsRef<str>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-        timeout: Duration,
-    ) -> Result<Option<MultiGuard>> {
-        self.lock_each_for(&sorted(keys)?, timeout).await.map(Collected::into_guard)
+        let start = Instant::now();
+        let lock = |index: usize| {
+            self.lock_timeout(keys[index].as_str(), timeout.saturating_sub(start.elapsed()))
+                .map(Result::optional)
+        };
+        match self.lock_in_order(keys, !timeout.is_zero(), lock).await? {
+            Collected::All(guard) => Ok(guard),
+            Collected::Only(acquired) => Err(timed_out(keys[acquired].as_str(), timeout)),
+        }
     }
 
     /// Checks all keys first, so that a nested call doesn't wait for the earlier keys or acquire them.
     fn check_none_nested(&self, keys: &[Key]) -> Result<()> {
         keys.iter().try_for_each(|key| self.check_not_nested(key.as_str(), Mode::Exclusive))
     }
-
-    async fn lock_each_for(&self, keys: &[Key], timeout: Duration) -> Result<Collected> {
-        if !timeout.is_zero() {
-            self.check_none_nested(keys)?;
-        }
-        let start = Instant::now();
-        let lock =
-            |index: usize| self.try_lock_for(keys[index].as_str(), timeout.saturating_sub(start.elapsed()));
-        self.lock_in_order(keys, !timeout.is_zero(), lock).await
-    }
 }
 
 impl<B: Backend> Locker<B> {
-    /// Acquires the locks on all `keys` without waiting. Returns `Ok(None)` if any of them is already held.
-    ///
-    /// `Ok(None)` means that you hold none of the keys. It is not an error, so `?` does not catch it, and you must
-    /// check the `Option`.
+    /// Acquires the locks on all `keys` without waiting.
     ///
     /// The keys are tried one by one in sorted order, which takes a round trip per key. If they were tried
     /// concurrently, two calls could each get some of the same keys, and both fail.
@@ -153,18 +130,19 @@ impl<B: Backend> Locker<B> {
     ///
     /// # Errors
     ///
-    /// Same as [`lock_all`](Self::lock_all), except that a failed request is not retried.
+    /// - [`Busy`](ErrorKind::Busy): a key is held. The error includes that key, and the others have been released.
+    /// - Any error of [`lock_all`](Self::lock_all). A failed request is not retried.
     ///
     /// # Cancel safety
     ///
     /// Same as [`try_lock`](Self::try_lock), for each of the keys.
-    pub async fn try_lock_all<K: AsRef<str>>(
-        &self,
-        keys: impl IntoIterator<Item = K>,
-    ) -> Result<Option<MultiGuard>> {
+    pub async fn try_lock_all<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Result<MultiGuard> {
         let keys = sorted(keys)?;
-        let lock = |index: usize| self.try_lock(keys[index].as_str());
-        self.lock_in_order(&keys, false, lock).await.map(Collected::into_guard)
+        let lock = |index: usize| self.try_lock(keys[index].as_str()).map(Result::optional);
+        match self.lock_in_order(&keys, false, lock).await? {
+            Collected::All(guard) => Ok(guard),
+            Collected::Only(acquired) => Err(already_held(keys[acquired].as_str())),
+        }
     }
 
     /// Acquires the first missing key with `lock`, tries the following ones together, and repeats that.

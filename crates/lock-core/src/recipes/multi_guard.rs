@@ -30,10 +30,7 @@ use crate::{
 /// use lock_core::{AnyLocker, Result};
 ///
 /// async fn swap(locks: &AnyLocker) -> Result<()> {
-///     let Some(seats) = locks.try_lock_all(["seats/1a", "seats/1b"]).await? else {
-///         println!("another client holds one of the seats");
-///         return Ok(());
-///     };
+///     let seats = locks.lock_all(["seats/1a", "seats/1b"]).await?;
 ///     for seat in ["seats/1a", "seats/1b"] {
 ///         println!("write {seat}, with token {:?}", seats.fencing_token(seat));
 ///     }
@@ -57,11 +54,28 @@ impl MultiGuard {
         &self.guards
     }
 
+    /// Returns the guard of the lock on `key`, or `None` if `key` is not one of this guard's keys.
+    ///
+    /// Locks are not reentrant, so use this to call a function that expects a [`LockGuard`] instead of locking again.
+    #[must_use]
+    pub fn guard(&self, key: &str) -> Option<&LockGuard> {
+        let index = self.guards.binary_search_by(|guard| guard.key().as_str().cmp(key)).ok()?;
+        Some(&self.guards[index])
+    }
+
     /// Returns the fencing token of the lock on `key`, or `None` if `key` is not one of this guard's keys.
     #[must_use]
     pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
-        let index = self.guards.binary_search_by(|guard| guard.key().as_str().cmp(key)).ok()?;
-        Some(self.guards[index].fencing_token())
+        self.guard(key).map(LockGuard::fencing_token)
+    }
+
+    /// Calls [`LockGuard::limit_hold`] for all locks.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first lock that fails. The other locks still get the limit.
+    pub fn limit_hold(&self, limit: Duration) -> Result<()> {
+        self.guards.iter().map(|guard| guard.limit_hold(limit)).fold(Ok(()), Result::and)
     }
 
     /// Returns whether all locks are still held. See [`LockGuard::is_held`].

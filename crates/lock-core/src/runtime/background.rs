@@ -87,7 +87,8 @@ pub(crate) fn can_wait_for_background_thread() -> bool {
 }
 
 /// Returns a runtime whose timers the caller can use, or `None` if the caller is already in a runtime.
-pub(crate) fn fallback_runtime() -> Option<Handle> {
+#[must_use]
+pub fn fallback_runtime() -> Option<Handle> {
     if Handle::try_current().is_ok() { None } else { shared_runtime().ok() }
 }
 

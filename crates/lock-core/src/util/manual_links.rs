@@ -1,14 +1,21 @@
-//! Makes the links from a crate's README to the manual work on docs.rs.
+//! Makes the links from a crate's README to the manual work in rustdoc.
 
-/// Expands to Markdown that defines each page's path as a link to the repository's URL in `Cargo.toml`.
+/// Expands to Markdown that defines each page's path as a link. `$root` leads from the crate to the repository's root.
 ///
 /// A README defines the same labels as relative paths, which only work in the repository. The first definition of a
 /// label wins, so a crate puts this before its README. `cargo xtask tidy` reports a page that is missing here.
+///
+/// The links lead to the `repository` in `Cargo.toml`, or to the local files if it is not set. `concat!` can't branch,
+/// so the labels of the local links start with `repository`, and only match if it is empty.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __manual_links {
     () => {
+        $crate::__manual_links!("../..")
+    };
+    ($root:literal) => {
         $crate::__manual_links!(
+            $root:
             "README.md",
             "crates/lock-any/README.md",
             "crates/lock-etcd/README.md",
@@ -40,7 +47,10 @@ macro_rules! __manual_links {
             "docs/using.md",
         )
     };
-    ($($page:literal,)+) => {
-        concat!($("[", $page, "]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/main/", $page, "\n",)+)
+    ($root:literal: $($page:literal,)+) => {
+        concat!($(
+            "[", env!("CARGO_PKG_REPOSITORY"), $page, "]: <file://", env!("CARGO_MANIFEST_DIR"), "/", $root, "/", $page,
+            ">\n[", $page, "]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/main/", $page, "\n",
+        )+)
     };
 }

@@ -21,6 +21,8 @@
 //! - The `changed` pointer identifies a list, so a contender whose list was removed never touches a later list for the
 //!   same key.
 //!
+//! The waiters of a [`Group`] can move to the list of another key. They all move in one step, and keep their positions.
+//!
 //! A contender whose list is empty may still have a claim or a guard, so it counts as a [cleanup](Cleanups) until it is
 //! dropped or gets another waiter.
 //!
@@ -28,6 +30,7 @@
 //! waiting yet, so it can't be lost between a check and the following wait.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, HashMap, hash_map::Entry},
     iter, mem,
     sync::{
@@ -83,7 +86,12 @@ struct FirstState {
 pub struct First<'a> {
     waiters: &'a LocalWaiters,
     key: &'a Key,
+    position: u64,
 }
+
+/// Waiters that move to another list together. After a move, this has their key. Lock it after the lists.
+#[derive(Debug, Default)]
+pub(crate) struct Group(Mutex<Option<Key>>);
 
 #[derive(Debug)]
 struct WaitList {
@@ -109,6 +117,7 @@ struct Offer {
 struct Waiter {
     wakeup: Notify,
     failure: OnceLock<Error>,
+    group: Option<Arc<Group>>,
 }
 
 impl LocalWaiters {
@@ -129,7 +138,11 @@ impl LocalWaiters {
             Entry::Vacant(entry) if !lists.contains_key(key) => entry.insert(FirstState::default()),
             _ => return None,
         };
-        Some(First { waiters: self, key })
+        Some(First { waiters: self, key, position: self.next_position() })
+    }
+
+    fn next_position(&self) -> u64 {
+        self.arrivals.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns whether any caller is waiting for `key`.
@@ -166,8 +179,23 @@ impl LocalWaiters {
     /// # Cancel safety
     ///
     /// Cancel safe. Dropping the future removes the waiter from the list.
-    pub async fn wait<T, F>(
+    pub fn wait<T, F>(
         self: &Arc<Self>,
+        key: &Key,
+        runtime: &Handle,
+        first_attempt: Option<(First<'_>, T)>,
+        contend: impl Fn(Contender, Option<T>) -> F,
+    ) -> impl Future<Output = Result<LockGuard>>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.wait_in(None, key, runtime, first_attempt, contend)
+    }
+
+    /// Like [`wait`](Self::wait). If `group` has moved, its key applies instead of `key`.
+    pub(crate) async fn wait_in<T, F>(
+        self: &Arc<Self>,
+        group: Option<&Arc<Group>>,
         key: &Key,
         runtime: &Handle,
         first_attempt: Option<(First<'_>, T)>,
@@ -177,8 +205,9 @@ impl LocalWaiters {
         F: Future<Output = ()> + Send + 'static,
     {
         let (first, mut first_attempt) = first_attempt.unzip();
-        let position = if first.is_some() { 0 } else { 1 + self.arrivals.fetch_add(1, Ordering::Relaxed) };
-        let registration = Registration { waiters: self, key, position, waiter: Arc::default() };
+        let position = first.as_ref().map_or_else(|| self.next_position(), |first| first.position);
+        let waiter = Arc::new(Waiter { group: group.cloned(), ..Waiter::default() });
+        let registration = Registration { waiters: self, key, position, waiter };
         loop {
             let first_attempt = first_attempt.take();
             let contender = registration.enqueue(first_attempt.is_some());
@@ -200,6 +229,58 @@ impl LocalWaiters {
                 return Err(error.clone());
             }
         }
+    }
+
+    /// Moves the waiters of `group` from one list to another. If that list is new, the caller must run its contender.
+    pub(crate) fn move_group(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        from: &Key,
+        to: &Key,
+    ) -> Option<Contender> {
+        let mut lists = self.lists.lock();
+        *group.0.lock() = Some(to.clone());
+        let old = lists.get_mut(from).filter(|_| from != to)?;
+        let is_member = |waiter: &Waiter| waiter.group.as_ref().is_some_and(|own| Arc::ptr_eq(own, group));
+        let mut moved: BTreeMap<u64, Arc<Waiter>>;
+        (moved, old.waiters) =
+            mem::take(&mut old.waiters).into_iter().partition(|(_, waiter)| is_member(waiter));
+        if moved.is_empty() {
+            return None;
+        }
+        self.report_departure(from, old);
+        let Some(new) = lists.get_mut(to) else { return Some(self.create_list(&mut lists, to, moved)) };
+        new.waiters.append(&mut moved);
+        new.changed.notify_one();
+        let cleanup = new.cleanup.lock().take();
+        // Drop this outside the mutex, because it wakes other callers.
+        drop((lists, cleanup));
+        None
+    }
+
+    fn create_list(
+        self: &Arc<Self>,
+        lists: &mut HashMap<Key, WaitList>,
+        key: &Key,
+        waiters: BTreeMap<u64, Arc<Waiter>>,
+    ) -> Contender {
+        let (changed, cleanup) = (Arc::<Notify>::default(), Arc::default());
+        let list = WaitList {
+            waiters,
+            offer: None,
+            changed: Arc::clone(&changed),
+            reports_arrivals: false,
+            cleanup: Arc::clone(&cleanup),
+        };
+        lists.insert(key.clone(), list);
+        Contender { waiters: Arc::clone(self), key: key.clone(), changed, _cleanup: cleanup }
+    }
+
+    fn report_departure(&self, key: &Key, list: &WaitList) {
+        if list.waiters.is_empty() {
+            list.cleanup.lock().get_or_insert_with(|| self.cleanups.begin(key));
+        }
+        list.changed.notify_one();
     }
 }
 
@@ -225,16 +306,23 @@ impl Drop for First<'_> {
 struct Registration<'a> {
     waiters: &'a Arc<LocalWaiters>,
     key: &'a Key,
-    /// A unique number that increases in order of arrival. The first caller for a key has 0.
+    /// A unique number that increases in order of arrival, across all lists.
     position: u64,
     waiter: Arc<Waiter>,
 }
 
 impl Registration<'_> {
+    /// Returns the key of the waiter's list. It can change unless the lists are locked.
+    fn key(&self) -> Cow<'_, Key> {
+        let moved_to = self.waiter.group.as_ref().and_then(|group| group.0.lock().clone());
+        moved_to.map_or(Cow::Borrowed(self.key), Cow::Owned)
+    }
+
     /// Adds the waiter to the list, unless it is already there. Returns the contender if the list is new.
     fn enqueue(&self, is_first: bool) -> Option<Contender> {
         let mut lists = self.waiters.lists.lock();
-        if let Some(list) = lists.get_mut(self.key) {
+        let key = self.key();
+        if let Some(list) = lists.get_mut(&*key) {
             let has_joined = list.waiters.insert(self.position, Arc::clone(&self.waiter)).is_none();
             if has_joined && list.reports_arrivals {
                 list.changed.notify_one();
@@ -244,33 +332,16 @@ impl Registration<'_> {
             drop((lists, cleanup));
             return None;
         }
-        let waiters = BTreeMap::from([(self.position, Arc::clone(&self.waiter))]);
-        let changed = Arc::<Notify>::default();
-        let cleanup = Arc::default();
-        if !is_first && let Some(first) = self.waiters.first_callers.lock().get_mut(self.key) {
+        if !is_first && let Some(first) = self.waiters.first_callers.lock().get_mut(&*key) {
             first.is_overtaken = true;
         }
-        lists.insert(
-            self.key.clone(),
-            WaitList {
-                waiters,
-                offer: None,
-                changed: Arc::clone(&changed),
-                reports_arrivals: false,
-                cleanup: Arc::clone(&cleanup),
-            },
-        );
-        Some(Contender {
-            waiters: Arc::clone(self.waiters),
-            key: self.key.clone(),
-            changed,
-            _cleanup: cleanup,
-        })
+        let waiters = BTreeMap::from([(self.position, Arc::clone(&self.waiter))]);
+        Some(self.waiters.create_list(&mut lists, &key, waiters))
     }
 
     fn take_offer(&self) -> Option<LockGuard> {
         let mut lists = self.waiters.lists.lock();
-        let list = lists.get_mut(self.key)?;
+        let list = lists.get_mut(&*self.key())?;
         list.waiters.get(&self.position)?;
         let is_next = list.waiters.keys().next() == Some(&self.position);
         let offer = list.offer.take_if(|offer| offer.is_open_to_all || is_next)?;
@@ -280,17 +351,14 @@ impl Registration<'_> {
 
     fn leave(&self, list: &mut WaitList) {
         if list.waiters.remove(&self.position).is_some() {
-            if list.waiters.is_empty() {
-                list.cleanup.lock().get_or_insert_with(|| self.waiters.cleanups.begin(self.key));
-            }
-            list.changed.notify_one();
+            self.waiters.report_departure(&self.key(), list);
         }
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        if let Some(list) = self.waiters.lists.lock().get_mut(self.key) {
+        if let Some(list) = self.waiters.lists.lock().get_mut(&*self.key()) {
             self.leave(list);
         }
     }

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use etcd_client::{Certificate, Identity, TlsOptions};
 use lock_core::{
+    __private::{TlsReloader, read_pem, unusable_tls_file},
     Result,
-    backend::{TlsReloader, read_pem, unusable_tls_file},
 };
 use tonic::transport::Endpoint;
 

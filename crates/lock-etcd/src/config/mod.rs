@@ -5,7 +5,7 @@ pub(crate) mod query;
 use std::fmt;
 
 use etcd_client::ConnectOptions;
-use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, CredentialProvider, Error, ErrorKind, Result};
 
 use crate::config::query::TlsFiles;
 

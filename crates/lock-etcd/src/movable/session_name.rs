@@ -6,7 +6,11 @@ use std::{collections::HashMap, sync::Arc};
 
 use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use futures_util::future::try_join_all;
-use lock_core::{Identity, LockHolder, Result, backend::restart_timeout};
+use lock_core::{
+    Result,
+    backend::restart_timeout,
+    inspect::{Identity, LockHolder},
+};
 
 use crate::{client::endpoints::Server, protocol::slot::value, store::EtcdStore};
 

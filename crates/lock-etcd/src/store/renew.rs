@@ -50,7 +50,7 @@ impl EtcdStore {
                  reachable and that etcd listens on them"
             )
         };
-        lock_core::backend::note_paused_time(&mut message);
+        lock_core::__private::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message)
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use hyper::{client, server, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use lock_etcd::{Evict, Identity};
+use lock_etcd::{Evict, inspect::Identity};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::*;

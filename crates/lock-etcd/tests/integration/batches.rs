@@ -41,7 +41,7 @@ async fn each_error_of_a_rejected_batch_has_its_own_key() -> Result<()> {
     let etcd = Etcd::start()?;
     let locks = connect(etcd.url(), generous_timeouts()).await?;
     set_no_space(&etcd, "ACTIVATE")?;
-    let attempts = join_all(keys().map(async |key| locks.try_lock(&key).await)).await;
+    let attempts = join_all(keys().map(async |key| locks.try_lock(&key).await.optional())).await;
     for (rejected, key) in attempts.into_iter().zip(keys()) {
         assert_rejected(rejected, ErrorKind::Unavailable, &format!("{key:?}"));
     }
@@ -79,7 +79,7 @@ async fn concurrent_acquires_succeed_after_the_session_is_revoked() -> Result<()
         }
         revoke(&cluster[0], &locks, "a").await?;
         // Callers that haven't detected the revocation yet learn about it from the server's response.
-        let result = join_all(keys().map(async |key| locks.try_lock(&key).await)).await;
+        let result = join_all(keys().map(async |key| locks.try_lock(&key).await.optional())).await;
         let failed: Vec<_> = result.iter().filter_map(|result| result.as_ref().err()).collect();
         ensure!(failed.is_empty(), "{} of {CLAIMS} failed: {:?}", failed.len(), failed.first());
         soon("the loss", guard.lost()).await;

@@ -15,7 +15,7 @@ pub(crate) use lock_conformance::{
     served, soon, wait,
 };
 pub(crate) use lock_core::backend::{Effect, with_background};
-pub(crate) use lock_etcd::{ErrorKind, EtcdLocker, LockGuard, Options, Target};
+pub(crate) use lock_etcd::{ErrorKind, EtcdLocker, LockGuard, OptionalExt, Options, Target};
 pub(crate) use test_cluster::{
     Behaviour::{Delay, Pass, Stall},
     Direction::{ToClient, ToServer},

@@ -30,7 +30,7 @@ async fn a_missing_cluster_id_pauses_an_idle_client() -> Result<()> {
     time::sleep(TTL.get()).await; // why: only a guard could report that the session has expired
     etcd.restart_without_data()?;
     assert_paused(&locks, "the cluster has lost its data").await;
-    let guard = soon("the end of the pause", locks.try_lock("a")).await?.context("the key is free")?;
+    let guard = soon("the end of the pause", locks.try_lock("a")).await.context("the key is free")?;
     Ok(guard.release().await?)
 }
 

@@ -9,7 +9,11 @@ use std::{
 
 use lock_conformance::hold_many;
 use lock_core::backend::LockerContext;
-use lock_etcd::{Evict, Identity, LockHolder, etcd_client::ConnectOptions};
+use lock_etcd::{
+    Evict,
+    etcd_client::ConnectOptions,
+    inspect::{Identity, LockHolder},
+};
 use test_cluster::{etcd::GrpcProxy, scaled, tools::Version};
 
 use crate::common::*;
@@ -225,7 +229,8 @@ async fn batched_claims_require_permission() -> Result<()> {
     let waiting = waiter(&other, "a", 1).await;
     revoke_permission(&etcd)?;
     for rejected in
-        join_all((0..100).map(async |number| locks.try_lock(&format!("orders/{number}")).await)).await
+        join_all((0..100).map(async |number| locks.try_lock(&format!("orders/{number}")).await.optional()))
+            .await
     {
         assert_rejected(rejected, ErrorKind::Auth, "under the prefix");
     }
@@ -397,7 +402,8 @@ async fn requests_succeed_after_auth_tokens_are_invalidated() -> Result<()> {
         for number in 0..3 {
             etcd.call("/v3/auth/user/add", &format!(r#"{{"name": "user{number}", "password": "pw"}}"#))?;
             let result =
-                join_all((0..20).map(async |key| locks.try_lock(&format!("orders/{key}")).await)).await;
+                join_all((0..20).map(async |key| locks.try_lock(&format!("orders/{key}")).await.optional()))
+                    .await;
             for guard in result {
                 guard?.expect("the key is free").release().await?;
             }

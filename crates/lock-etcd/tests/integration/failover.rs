@@ -1,6 +1,6 @@
 //! When a locker leaves a member, and that its renewals, watches and requests do so together.
 
-use lock_etcd::{Evict, Identity};
+use lock_etcd::{Evict, inspect::Identity};
 
 use crate::common::*;
 

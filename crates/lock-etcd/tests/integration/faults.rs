@@ -138,7 +138,7 @@ async fn failed_release_reports_a_possible_effect() -> Result<()> {
     let mut guards = Vec::new();
     for key in 0..20 {
         proxy.drop_next_reply();
-        guards.push(locks.try_lock(&format!("{key}")).await?.context("the key is free")?);
+        guards.push(locks.try_lock(&format!("{key}")).await.context("the key is free")?);
     }
     set_no_space(&etcd, "ACTIVATE")?;
     let released = join_all(guards.into_iter().map(LockGuard::release)).await;
@@ -279,7 +279,7 @@ async fn blocked_thread_does_not_delay_a_release() -> Result<()> {
                     let is_cancelled = |n| poll_once(pin!(locks.try_lock(&format!("b{n}")))).is_pending();
                     assert!((0..10).any(is_cancelled), "no attempt waited for a response");
                 } else {
-                    let _ = locks.try_lock("b").await;
+                    let _ = locks.try_lock("b").await.optional();
                 }
                 block_thread_until(guard, &is_done)
             }

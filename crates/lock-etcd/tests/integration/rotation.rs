@@ -56,7 +56,7 @@ async fn locks_and_waiters_survive_auth_enable() -> Result<()> {
     let early = waiter(&locks, "a", 1).await;
     lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?.auth_enable().await?;
     guard.verify().await?;
-    let other = locks.try_lock("b").await?.expect("the key is free");
+    let other = locks.try_lock("b").await.expect("the key is free");
     let late = waiter(&locks, "b", 1).await;
     for (guard, waiting) in [(guard, early), (other, late)] {
         guard.release().await?;
@@ -96,7 +96,7 @@ async fn waiters_recover_when_the_provider_catches_up() -> Result<()> {
         let new = set_password(&etcd, "new secret").with_username("app");
         for _ in 0..2 {
             until("the rejection", || async {
-                let error = locks.try_lock("b").await.expect_err("the password is outdated");
+                let error = locks.try_lock("b").await.optional().expect_err("the password is outdated");
                 assert!(error.is_transient(), "{error:?}");
                 ensure!(error.kind() == ErrorKind::Auth, error);
                 Ok(())
@@ -158,7 +158,10 @@ async fn holder_survives_a_rotation_of_all_certificates() -> Result<()> {
     issue()?;
     etcd.restart()?;
     assert_usable(&locks, "b").await;
-    ensure!(idle.try_lock("c").await?.is_some(), "the first request must switch to the new certificates");
+    ensure!(
+        idle.try_lock("c").await.optional()?.is_some(),
+        "the first request must switch to the new certificates"
+    );
     guard.release().await?;
     Ok(served(waiting).await.release().await?)
 }
@@ -179,6 +182,6 @@ async fn a_slow_provider_is_not_reported_as_a_slow_server() -> Result<()> {
     let locks = EtcdLocker::connect(target, long_ttl().with_request_timeout(timeout)).await?;
     password.send(("new", 2 * timeout))?;
     set_password(&etcd, "new");
-    ensure!(locks.try_lock("a").await?.is_some());
+    ensure!(locks.try_lock("a").await.optional()?.is_some());
     Ok(())
 }

@@ -28,7 +28,7 @@ async fn secondary_queues_behind_a_mutex_and_leaves_nothing() -> Result<()> {
         // etcd's lock service runs a `concurrency.Mutex`.
         let options = lock_etcd::etcd_client::LockOptions::new().with_lease(lease);
         let theirs = go.lock(name, Some(options)).await?;
-        ensure!(locks.try_lock(name).await?.is_none());
+        ensure!(locks.try_lock(name).await.optional()?.is_none());
         let cancelled = wait(&locks, name);
         becomes("entries", 2, entries).await;
         cancelled.abort();

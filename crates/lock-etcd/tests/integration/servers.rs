@@ -81,7 +81,7 @@ fn two_clusters(same_header_id: bool) -> Result<(Etcd, Etcd)> {
 
 async fn assert_wrong_cluster(locks: &EtcdLocker) {
     until("the rejection", || async {
-        let error = locks.try_lock("a").await.expect_err("the locker belongs to another cluster");
+        let error = locks.try_lock("a").await.optional().expect_err("the locker belongs to another cluster");
         let mentions_cluster = error.to_string().contains("another cluster");
         ensure!(mentions_cluster || error.kind() == ErrorKind::UnsafeConfig, "{error:?}");
         Ok(())
@@ -150,7 +150,7 @@ async fn clients_recover_after_the_cluster_id_is_deleted() -> Result<()> {
     etcd.delete("lock//cluster")?;
     let newer = connect(etcd.url(), generous_timeouts()).await?;
     proxy.reset_all();
-    ensure!(newer.try_lock("a").await?.is_none());
+    ensure!(newer.try_lock("a").await.optional()?.is_none());
     assert_usable(&locks, "b").await;
     guard.verify().await?;
     Ok(guard.release().await?)

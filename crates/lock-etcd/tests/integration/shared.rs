@@ -1,6 +1,9 @@
 //! Readers in the queue: their names, the writers behind them, and evicting more than one transaction can.
 
-use lock_etcd::{Evict, Identity, LockHolder};
+use lock_etcd::{
+    Evict,
+    inspect::{Identity, LockHolder},
+};
 
 use crate::common::*;
 

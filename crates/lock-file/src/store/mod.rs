@@ -18,11 +18,10 @@ use std::{
 };
 
 use lock_core::{
-    Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
-    backend::{
-        Backend, Cleanups, ExpiringMap, Inspector, Keys, LocalWaiters, RetryPolicy, WaitingBackend,
-        background_runtime,
-    },
+    __private::{Cleanups, ExpiringMap, Keys, LocalWaiters},
+    Key, LockGuard, Options, Result,
+    backend::{Backend, Inspector, RetryPolicy, WaitingBackend, background_runtime},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use tokio::{runtime::Handle, sync::watch};
 

@@ -3,8 +3,9 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use lock_core::{
+    __private::{Contender, LocalWaiters},
     Key, LockGuard, Result,
-    backend::{Contender, LocalWaiters, background_runtime},
+    backend::background_runtime,
 };
 use tokio::{runtime::Handle, time};
 

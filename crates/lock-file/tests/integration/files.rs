@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use lock_file::{Handle, Principal};
+use lock_file::{Handle, OptionalExt, Principal};
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
@@ -44,7 +44,7 @@ async fn a_deleted_file_is_recreated() {
     assert!(new.fencing_token() > old.fencing_token());
     assert_rejected(old.release().await, ErrorKind::Lost, "deleted");
     new.verify().await.expect("releasing the old file does not affect the new one");
-    assert!(locks.try_lock(KEY).await.unwrap().is_none());
+    assert!(locks.try_lock(KEY).await.optional().unwrap().is_none());
 
     assert_rejected(verified.verify().await, ErrorKind::Lost, "");
     assert!(!verified.is_held());
@@ -105,7 +105,7 @@ fn lock_files_inherit_directory_permissions() {
             if let Some(file_mode) = previous_mode {
                 fs::set_permissions(&path, Permissions::from_mode(file_mode)).unwrap();
             }
-            drop(locks.try_lock_now(KEY).unwrap().expect("the key is free"));
+            drop(locks.try_lock_now(KEY).expect("the key is free"));
             let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
             assert_eq!(mode, file_mode, "in a directory with {directory_mode:o}, before {previous_mode:?}");
         }
@@ -118,7 +118,7 @@ fn lock_files_inherit_directory_permissions() {
 #[test]
 fn a_held_file_is_open_by_name() {
     let (directory, locks) = locks();
-    let _guard = locks.try_lock_now(KEY).unwrap().expect("the key is free");
+    let _guard = locks.try_lock_now(KEY).expect("the key is free");
     let open = fs::read_dir("/proc/self/fd").unwrap().flatten().flat_map(|file| fs::read_link(file.path()));
     let open: Vec<_> = open.filter(|path| path.parent() == Some(directory.path())).collect();
     assert_eq!(open, [locks.path(KEY).unwrap()]);
@@ -128,7 +128,7 @@ fn a_held_file_is_open_by_name() {
 #[test]
 fn the_directory_is_locked_while_a_guard_exists() {
     let (directory, locks) = locks();
-    let _guard = locks.try_lock_now(KEY).unwrap().expect("the key is free");
+    let _guard = locks.try_lock_now(KEY).expect("the key is free");
     drop(locks);
     let cleaner = fs::File::open(directory.path()).unwrap();
     assert_eq!(flock(&cleaner, FlockOperation::NonBlockingLockExclusive), Err(Errno::WOULDBLOCK));
@@ -163,7 +163,7 @@ async fn waiters_are_served_in_order_until_the_locker_is_closed() {
 #[test]
 fn a_locker_needs_no_runtime() {
     let (_directory, locks) = locks();
-    let guard = locks.try_lock_now(KEY).unwrap().expect("the key is free");
+    let guard = locks.try_lock_now(KEY).expect("the key is free");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime.block_on(async {
         let waiter = wait(&locks, KEY);
@@ -172,7 +172,7 @@ fn a_locker_needs_no_runtime() {
     });
     drop(runtime);
     drop(guard);
-    assert!(locks.try_lock_now(KEY).unwrap().is_some());
+    assert!(locks.try_lock_now(KEY).optional().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -244,23 +244,28 @@ fn a_lock_can_be_acquired_for_another_process() {
     let locks =
         FileLocker::open_for(Principal::new(other.id(), "backup", ours.into()), directory.path()).unwrap();
     assert!(Handle::receive(&theirs).is_err(), "there is no lock yet");
-    let guard = locks.try_lock_now(KEY).unwrap().expect("the key is free");
-    let holder = locks.holder(KEY).unwrap().expect("it is held");
-    assert_eq!((holder.pid, &*holder.program), (other.id(), "backup"));
+    let guard = locks.try_lock_now(KEY).expect("the key is free");
+    let holder =
+        || locks.blocking().holder(KEY).unwrap().and_then(|holder| holder.identity).expect("it is held");
+    assert_eq!((holder().pid, &*holder().name), (other.id(), "backup"));
     other.wait().unwrap();
     #[cfg(target_os = "linux")]
-    assert_eq!(locks.holder(KEY).unwrap().expect("it is still held").pid, 0, "the process has exited");
+    assert_eq!(holder().pid, 0, "the process has exited");
     let handle = Handle::receive(&theirs).expect("the handle is sent before the guard is returned");
 
     let others = FileLocker::open(directory.path()).unwrap();
-    assert!(others.try_lock_now(KEY).unwrap().is_none());
+    assert!(others.try_lock_now(KEY).optional().unwrap().is_none());
     drop(guard);
-    drop(others.try_lock_now(KEY).unwrap().expect("a release frees the key even if a handle exists"));
+    drop(others.try_lock_now(KEY).expect("a release frees the key even if a handle exists"));
     drop(handle);
 
     drop(theirs);
-    assert_eq!(locks.try_lock_now(KEY).unwrap_err().kind(), ErrorKind::Closed, "the receiver is gone");
-    assert!(others.try_lock_now(KEY).unwrap().is_some());
+    assert_eq!(
+        locks.try_lock_now(KEY).optional().unwrap_err().kind(),
+        ErrorKind::Closed,
+        "the receiver is gone"
+    );
+    assert!(others.try_lock_now(KEY).optional().unwrap().is_some());
 }
 
 #[tokio::test]

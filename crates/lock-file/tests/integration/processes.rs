@@ -9,6 +9,7 @@ use std::{
 };
 
 use lock_conformance::test_subprocess;
+use lock_core::OptionalExt;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit, test_kill_process};
 use test_cluster::timing::TIMED_OUT;
 
@@ -33,7 +34,7 @@ fn subprocess_main() {
     let mut held = Vec::new();
     match role {
         "hold" | "hold-and-start" => {
-            held.push(locks.try_lock_now(KEY).expect("the attempt succeeds").expect("the key is free"));
+            held.push(locks.try_lock_now(KEY).expect("the key is free"));
             if role == "hold-and-start" {
                 // The child inherits stdin, so it runs until the test closes that.
                 let child = grandchild.insert(process(directory, "idle").spawn().expect("another process"));
@@ -42,22 +43,20 @@ fn subprocess_main() {
             eprintln!("{}", held[0].fencing_token());
         }
         "read" => {
-            held.push(
-                locks.try_lock_shared_now(KEY).expect("the attempt succeeds").expect("there is no writer"),
-            );
+            held.push(locks.try_lock_shared_now(KEY).expect("there is no writer"));
             eprintln!("{}", held[0].fencing_token());
         }
         "few-files" => {
             let limit = Rlimit { current: Some(30), ..getrlimit(Resource::Nofile) };
             setrlimit(Resource::Nofile, limit).expect("a lower limit");
             let error = loop {
-                match locks.try_lock_now(&held.len().to_string()) {
+                match locks.try_lock_now(&held.len().to_string()).optional() {
                     Ok(guard) => held.push(guard.expect("the key is free")),
                     Err(error) => break error,
                 }
             };
             held.pop();
-            let again = locks.try_lock_now("again").is_ok_and(|guard| guard.is_some());
+            let again = locks.try_lock_now("again").optional().is_ok_and(|guard| guard.is_some());
             eprintln!("{:?}: {error}, then {again}", error.kind());
         }
         _ => {}
@@ -138,7 +137,7 @@ fn tokens_increase_after_the_directory_is_deleted() {
             // Dropping the subprocess kills it and waits for it to exit, which releases its lock.
             Subprocess::start(&directory, "hold").number()
         } else {
-            locks.try_lock_now(KEY).unwrap().expect("the key is free").fencing_token().get()
+            locks.try_lock_now(KEY).expect("the key is free").fencing_token().get()
         };
         assert!(token > last, "tokens must increase: {last}, then {token}");
         last = token;
@@ -154,8 +153,11 @@ async fn child_processes_do_not_inherit_the_lock() {
     let mut holder = Subprocess::start(&directory, "hold-and-start");
     let grandchild = holder.number();
     let token = holder.number();
-    assert!(locks.try_lock_now(KEY).unwrap().is_none(), "the holder is still running");
-    assert_eq!(locks.holder(KEY).unwrap().expect("it is held").pid, holder.0.id());
+    assert!(locks.try_lock_now(KEY).optional().unwrap().is_none(), "the holder is still running");
+    assert_eq!(
+        locks.holder(KEY).await.unwrap().and_then(|holder| holder.identity).expect("it is held").pid,
+        holder.0.id()
+    );
     // Keep stdin open, so that the holder's child keeps running.
     let input = holder.0.stdin.take();
     holder.0.kill().unwrap();

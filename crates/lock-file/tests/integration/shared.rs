@@ -3,7 +3,7 @@
 use std::{fs::File, path::PathBuf, time::SystemTime};
 
 use lock_conformance::eventually;
-use lock_file::{LockGuard, Permit};
+use lock_file::{LockGuard, OptionalExt, Permit};
 use rustix::fs::{FlockOperation, flock};
 use test_cluster::scaled;
 
@@ -25,7 +25,7 @@ impl Drop for Flocked {
 }
 
 fn read(locks: &FileLocker) -> Option<LockGuard> {
-    locks.try_lock_shared_now(KEY).unwrap()
+    locks.try_lock_shared_now(KEY).optional().unwrap()
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn tokens_increase_while_the_clock_is_behind() {
     for _ in 0..2 {
         let readers: [u64; 2] =
             [read(&locks), read(&locks)].map(|guard| guard.unwrap().fencing_token().get());
-        let writer: u64 = locks.try_lock_now(KEY).unwrap().unwrap().fencing_token().get();
+        let writer: u64 = locks.try_lock_now(KEY).unwrap().fencing_token().get();
         assert!(
             readers.iter().all(|reader| last < *reader && *reader < writer),
             "{last}, {readers:?}, {writer}"
@@ -60,7 +60,7 @@ fn readers_exclude_only_exclusive_flocks() {
 #[test]
 fn a_paused_reader_does_not_block_other_readers() {
     let (_directory, locks) = locks();
-    let writer = locks.try_lock_now(KEY).unwrap().unwrap().fencing_token();
+    let writer = locks.try_lock_now(KEY).unwrap().fencing_token();
     let records: PathBuf = locks.path(KEY).unwrap().with_extension("readers");
     let _paused: Flocked = flocked(records, FlockOperation::NonBlockingLockExclusive).unwrap();
     assert!(read(&locks).unwrap().fencing_token() > writer);
@@ -85,7 +85,7 @@ async fn only_a_running_writer_stops_readers() {
 #[test]
 fn a_key_of_one_dot_can_be_shared() {
     let (_directory, locks) = locks();
-    assert!(locks.try_lock_shared_now(".").unwrap().is_some());
+    assert!(locks.try_lock_shared_now(".").optional().unwrap().is_some());
 }
 
 /// Callers must scan in this order, so that N callers always fit into N permits.
@@ -95,7 +95,7 @@ async fn the_first_free_permit_is_acquired() {
     let permits = lock_file::AnyLocker::from(locks).permits("gpu", 8);
     let mut held: Vec<Permit> = Vec::new();
     for index in 0..8 {
-        held.push(permits.try_acquire().await.unwrap().unwrap());
+        held.push(permits.try_acquire().await.unwrap());
         assert_eq!(held[index].slot(), index);
     }
 }

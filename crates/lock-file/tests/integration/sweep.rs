@@ -7,10 +7,12 @@ use std::{
     thread,
 };
 
+use lock_core::OptionalExt;
+
 use super::*;
 
 fn lock_orders(locks: &FileLocker, orders: Range<usize>) {
-    orders.for_each(|order| drop(locks.try_lock_now(&format!("orders/{order}")).unwrap().unwrap()));
+    orders.for_each(|order| drop(locks.try_lock_now(&format!("orders/{order}")).unwrap()));
 }
 
 fn count_files(directory: &TempDir) -> usize {
@@ -79,7 +81,8 @@ fn tokens_increase_while_files_are_removed() {
             scope.spawn(|| {
                 let locks = FileLocker::open(directory.path()).unwrap();
                 for (order, last) in tokens.iter().enumerate().cycle().take(4000) {
-                    let Some(guard) = locks.try_lock_now(&format!("orders/{order:03}")).unwrap() else {
+                    let Some(guard) = locks.try_lock_now(&format!("orders/{order:03}")).optional().unwrap()
+                    else {
                         continue;
                     };
                     assert!(last.swap(guard.fencing_token().get(), SeqCst) < guard.fencing_token().get());

@@ -2,7 +2,7 @@
 
 use std::path::{self, Path, PathBuf};
 
-use lock_core::{Error, ErrorKind, Result, backend::read_pem};
+use lock_core::{__private::read_pem, Error, ErrorKind, Result};
 
 /// Certificates or a key in PEM format.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{Error, ErrorKind, Result, backend::command_output};
+use lock_core::{__private::command_output, Error, ErrorKind, Result};
 use serde_json::Value;
 use tokio::{runtime::Handle, time};
 

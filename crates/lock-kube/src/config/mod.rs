@@ -15,9 +15,8 @@ mod verifier;
 use std::{fmt, str::FromStr};
 
 use lock_core::{
-    __private::{format_query, parse_query, query_pairs},
+    __private::{format_query, is_wrapping, parse_query, query_pairs},
     CredentialProvider, Error, ErrorKind, Result,
-    backend::is_wrapping,
 };
 use percent_encoding::{AsciiSet, CONTROLS};
 

@@ -12,8 +12,8 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use chrono::DateTime;
 use encoding_rs::UTF_8;
 use lock_core::{
+    __private::{TlsReloader, command_output},
     Credential, CredentialProvider, Error, ErrorKind, Result,
-    backend::{TlsReloader, command_output},
 };
 use serde_json::{Value, json};
 use tokio::time;

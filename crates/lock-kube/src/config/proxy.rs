@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use hyper::header::HeaderValue;
 use hyper_util::client::proxy::matcher::Matcher;
-use lock_core::{Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Result};
 use percent_encoding::percent_decode_str;
 
 use crate::config::{bearer_token::basic_auth, endpoint::Endpoint, files::misconfigured};

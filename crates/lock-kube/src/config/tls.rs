@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use lock_core::{Result, backend::TlsReloader, crypto_providers};
+use lock_core::{__private::TlsReloader, Result, crypto_providers};
 use rustls::{
     ClientConfig, InconsistentKeys,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},

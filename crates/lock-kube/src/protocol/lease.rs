@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use lock_core::{Error, ErrorKind, FencingToken, Identity, Key, Result};
+use lock_core::{Error, ErrorKind, FencingToken, Key, Result, inspect::Identity};
 use lock_register::State;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};

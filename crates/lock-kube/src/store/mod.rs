@@ -11,8 +11,9 @@ use std::{fmt, sync::Arc};
 
 use hyper::{Method, StatusCode};
 use lock_core::{
-    Capabilities, Error, FencingToken, Identity, Key, Result, Scope, TokenOrder, Waiting,
+    Error, FencingToken, Key, Result,
     backend::{BootInstant, ReleaseListener},
+    inspect::{Capabilities, Identity, Scope, TokenOrder, Waiting},
 };
 use lock_register::{Page, Register, State, Versioned, name_of};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

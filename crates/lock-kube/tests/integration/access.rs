@@ -4,7 +4,7 @@ use std::{env, path::PathBuf, process::Command, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{HANG_TIMEOUT, assert_handoff, assert_rejected, eventually, test_subprocess};
-use lock_kube::{ErrorKind, KubeLocker, Options};
+use lock_kube::{ErrorKind, KubeLocker, OptionalExt, Options};
 use serde_json::json;
 use test_cluster::{
     kube::KUBECTL,
@@ -135,7 +135,10 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
         format!("{}&cert={}&key={}", kube.anonymous_url_in(name), cert.display(), key.display()),
         format!("kube:http://{}/{name}", kube.proxy_address()),
     ] {
-        assert!(KubeLocker::connect(&url, long_ttl()).await?.try_lock("leader").await?.is_none(), "{url}");
+        assert!(
+            KubeLocker::connect(&url, long_ttl()).await?.try_lock("leader").await.optional()?.is_none(),
+            "{url}"
+        );
     }
 
     let with_certificate = json!({

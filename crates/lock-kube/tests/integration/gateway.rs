@@ -8,7 +8,7 @@ use lock_conformance::{
     soon,
 };
 use lock_core::{AnyLocker, Once, Run};
-use lock_kube::KubeLocker;
+use lock_kube::{KubeLocker, OptionalExt};
 
 use crate::common::{Namespace, long_ttl};
 
@@ -40,7 +40,13 @@ async fn a_watch_that_keeps_ending_is_opened_once_per_second() -> Result<()> {
         })
     });
     let start = Instant::now();
-    assert!(locks.try_lock_for("leader", test_cluster::scaled(Duration::from_secs(2))).await?.is_none());
+    assert!(
+        locks
+            .lock_timeout("leader", test_cluster::scaled(Duration::from_secs(2)))
+            .await
+            .optional()?
+            .is_none()
+    );
     let count = watches.try_iter().count() as u64;
     assert!((1..=start.elapsed().as_secs() + 1).contains(&count), "{count} watches in {:?}", start.elapsed());
     Ok(())
@@ -74,7 +80,9 @@ async fn a_job_runs_while_every_write_takes_longer_than_the_request_timeout() ->
         Ok(None)
     });
     let locks = connect().await?;
-    let Some(Once::Mine(run)) = locks.try_once("job", &Run::named("1")).await? else { bail!("no run") };
+    let Some(Once::Mine(run)) = locks.try_once("job", &Run::named("1")).await.optional()? else {
+        bail!("no run")
+    };
     soon("the record of the run", run.mark_done("")).await?;
     Ok(run.into_guard().release().await?)
 }

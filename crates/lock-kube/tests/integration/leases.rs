@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{assert_rejected, becomes, do_run};
-use lock_kube::{ErrorKind, FencingToken, Identity, Key, KubeLocker, KubeRegister};
+use lock_kube::{ErrorKind, FencingToken, Key, KubeLocker, KubeRegister, OptionalExt, inspect::Identity};
 use lock_register::{Register, State};
 use serde_json::{Value, json};
 use test_cluster::{Behaviour, Direction, Proxy};
@@ -33,9 +33,9 @@ async fn the_fields_of_other_programs_survive() -> Result<()> {
     let guard = locks.lock("leader").await?;
     namespace.patch("leader", &json!({ "metadata": { "annotations": { "note": "ask ann" } } }))?;
     let standby = namespace.locker(long_ttl()).await?;
-    assert!(standby.try_lock("leader").await?.is_none());
+    assert!(standby.try_lock("leader").await.optional()?.is_none());
     guard.release().await?;
-    standby.try_lock_for("leader", Duration::ZERO).await?.context("the key is free")?.release().await?;
+    standby.lock_timeout("leader", Duration::ZERO).await.context("the key is free")?.release().await?;
     let lease: Value = namespace.lease("leader")?.context("a release keeps the Lease")?;
     assert_eq!(lease["spec"]["holderIdentity"], "");
     assert_eq!(lease["metadata"]["labels"], metadata["labels"]);
@@ -62,7 +62,7 @@ async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
         namespace
             .patch(key, &json!({ "spec": { "holderIdentity": identity, "leaseDurationSeconds": 1 } }))?;
         assert!(
-            contender.try_lock_for(key, Duration::from_secs(2)).await?.is_none(),
+            contender.lock_timeout(key, Duration::from_secs(2)).await.optional()?.is_none(),
             "{key} has two holders"
         );
         // Another program may have used the key in the meantime.
@@ -79,7 +79,7 @@ async fn a_deleted_or_replaced_lease_stays_locked_for_a_client_that_has_seen_its
         locks.lock(key).await?.release().await?;
         let older: Value = namespace.lease(key)?.context("a release keeps the Lease")?;
         let guard = locks.lock(key).await?;
-        assert!(standby.try_lock(key).await?.is_none());
+        assert!(standby.try_lock(key).await.optional()?.is_none());
         let annotations: &Value =
             if key == "older" { &older["metadata"]["annotations"] } else { &Value::Null };
         let manifest = json!({
@@ -89,10 +89,13 @@ async fn a_deleted_or_replaced_lease_stays_locked_for_a_client_that_has_seen_its
         let file = namespace.file("lease.json", &manifest.to_string())?;
         let verb: &str = if key == "deleted" { "delete" } else { "replace" };
         namespace.kube.kubectl(&[verb, "-f", &file.to_string_lossy()])?;
-        assert!(standby.try_lock_for(key, Duration::ZERO).await?.is_none(), "{key} has two holders");
+        assert!(
+            standby.lock_timeout(key, Duration::ZERO).await.optional()?.is_none(),
+            "{key} has two holders"
+        );
         let token = guard.fencing_token();
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
-        let next = standby.try_lock_for(key, Duration::ZERO).await?.context("the holder has stopped")?;
+        let next = standby.lock_timeout(key, Duration::ZERO).await.context("the holder has stopped")?;
         assert!(next.fencing_token() > token);
     }
     Ok(())
@@ -126,10 +129,10 @@ async fn annotating_a_lease_does_not_renew_it() -> Result<()> {
     let mut state = State::free(Key::new("leader")?);
     (state.holder, state.ttl) = (Some("dead".to_owned()), Duration::from_millis(100));
     locks.backend().store().register().write(&state, None).await?;
-    assert!(locks.try_lock_for("leader", Duration::ZERO).await?.is_none());
+    assert!(locks.lock_timeout("leader", Duration::ZERO).await.optional()?.is_none());
     tokio::time::sleep(state.ttl).await; // why: the lease has to expire
     namespace.patch("leader", &json!({ "metadata": { "annotations": { "synced": "now" } } }))?;
-    assert!(locks.try_lock_for("leader", Duration::ZERO).await?.is_some());
+    assert!(locks.lock_timeout("leader", Duration::ZERO).await.optional()?.is_some());
     Ok(())
 }
 
@@ -142,7 +145,7 @@ async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
     state.ttl = Duration::from_millis(100);
     locks.backend().store().register().write(&state, None).await?;
     namespace.patch("leader", &json!({ "spec": { "holderIdentity": "" } }))?;
-    Ok(locks.try_lock("leader").await?.context("the key stays locked")?.release().await?)
+    Ok(locks.try_lock("leader").await.context("the key stays locked")?.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
-    Error, Key, LockGuard, LockHolder, LossReason, Result,
+    Error, Key, LockGuard, LossReason, Result,
     backend::{OwnerId, runtime_ended},
+    inspect::LockHolder,
 };
 use tokio::{
     runtime::Handle,

@@ -9,8 +9,16 @@ use std::{
 };
 
 use lock_core::{
-    Error, FencingToken, Key, LockGuard, LockHolder, LossReason, Result,
+    __private::fallback_runtime,
+    Error, FencingToken, Key, LockGuard, LossReason, Result,
     backend::{BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, no_detach},
+    inspect::LockHolder,
+};
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    task::JoinSet,
+    time::{self, Instant},
 };
 
 use crate::testing::{
@@ -43,6 +51,7 @@ impl TestBackend {
             is_shared: lock.is_shared(),
             validity: Arc::new(Validity::until(BootInstant::NEVER)),
             servers: Arc::clone(&self.servers),
+            limit: Mutex::default(),
         };
         let mut holder = LockHolder::new(hold.key.clone(), hold.token, holder_id(hold.id));
         holder.since = Some(SystemTime::now());
@@ -62,11 +71,22 @@ struct TestHold {
     is_shared: bool,
     validity: Arc<Validity>,
     servers: Arc<Servers>,
+    /// When the lock reaches its maximum hold time, and the task that frees it then. Dropping the set aborts the task.
+    limit: Mutex<Option<(Instant, JoinSet<()>)>>,
 }
 
 impl TestHold {
+    /// Invalidates the lock if it has reached its limit, and returns the time until then.
+    fn check_limit(&self) -> Duration {
+        let remaining = self.limit.lock().as_ref().map_or(Duration::MAX, |(at, _)| *at - Instant::now());
+        if remaining.is_zero() {
+            self.validity.end(LossReason::MaxHold);
+        }
+        remaining
+    }
+
     fn check(&self) -> Result<()> {
-        self.validity.reason().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(&self.key)))
+        self.loss().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(&self.key)))
     }
 
     fn simulate_request(&self) -> Result<()> {
@@ -89,10 +109,31 @@ impl Hold for TestHold {
     }
 
     fn remaining(&self) -> Duration {
-        self.validity.remaining()
+        self.check_limit().min(self.validity.remaining())
+    }
+
+    fn set_hold_limit(&self, at: BootInstant) -> Result<()> {
+        self.check()?;
+        let fallback: Option<Handle> = fallback_runtime();
+        let _entered = fallback.as_ref().map(Handle::enter);
+        // This uses tokio's clock, so that a test can advance it.
+        let at =
+            Instant::now().checked_add(at.since(BootInstant::now())).filter(|_| at != BootInstant::NEVER);
+        *self.limit.lock() = at.map(|at| {
+            let (validity, servers) = (Arc::clone(&self.validity), Arc::clone(&self.servers));
+            let (key, id, mut timer) = (self.key.clone(), self.id, JoinSet::new());
+            timer.spawn(async move {
+                time::sleep_until(at).await;
+                validity.end(LossReason::MaxHold);
+                servers.remove_if(&key, id, |entry| entry.is_releasable);
+            });
+            (at, timer)
+        });
+        Ok(())
     }
 
     fn loss(&self) -> Option<LossReason> {
+        self.check_limit();
         self.validity.reason()
     }
 

@@ -13,7 +13,10 @@ use std::{sync::Arc, time::Duration};
 
 #[cfg(doc)]
 use lock_core::Evict;
-use lock_core::{Capabilities, ErrorKind, Identity, Locker, LossReason};
+use lock_core::{
+    ErrorKind, Locker, LossReason,
+    inspect::{Capabilities, Identity},
+};
 
 pub use backend::TestBackend;
 use servers::Servers;
@@ -84,7 +87,7 @@ impl TestLocker {
 
     /// Returns another client of the same simulated servers, as if it had connected with
     /// [`Options::with_name`](crate::Options::with_name). As on a server, only the locks of a named client have an
-    /// [`identity`](crate::LockHolder::identity).
+    /// [`identity`](crate::inspect::LockHolder::identity).
     ///
     /// All clients share their locks, capabilities and simulated failures. Closing one doesn't close the others.
     #[must_use]

@@ -7,7 +7,9 @@ use std::{
 };
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Eviction, Key, LockGuard, LockHolder, Result, backend::Validity,
+    Error, ErrorKind, Key, LockGuard, Result,
+    backend::Validity,
+    inspect::{Capabilities, Eviction, LockHolder},
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;

@@ -1,8 +1,9 @@
 //! What a `TestLocker` simulates.
 
 use lock_core::{
-    Evict, Once, Run, Scope, TokenOrder, Waiting,
+    Evict, Once, OptionalExt, Run,
     backend::{no_records, no_shared_locks},
+    inspect::{Scope, TokenOrder, Waiting},
 };
 use tokio::time::{self, Instant};
 
@@ -18,9 +19,9 @@ async fn a_key_that_is_lost_goes_to_the_next_waiter() {
     assert!(was_held && !first.is_held() && second.is_held());
     assert!(second.fencing_token() > first.fencing_token());
     assert_eq!(first.release().await.unwrap_err().kind(), ErrorKind::Lost);
-    assert!(locks.try_lock("a").await.unwrap().is_none(), "the second guard still holds it");
+    assert!(locks.try_lock("a").await.optional().unwrap().is_none(), "the second guard still holds it");
     second.release().await.unwrap();
-    assert!(locks.try_lock("a").await.unwrap().is_some());
+    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
 }
 
 #[tokio::test]
@@ -61,7 +62,7 @@ async fn a_slow_acquire_can_be_cancelled() {
     locks.delay(Duration::from_secs(60));
     assert!(time::timeout(Duration::from_secs(1), locks.lock("a")).await.is_err());
     locks.delay(Duration::ZERO);
-    assert!(locks.try_lock("a").await.unwrap().is_some());
+    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +100,7 @@ async fn readers_are_evicted_separately_or_together() -> anyhow::Result<()> {
     drop(first);
     assert_eq!(locks.readers("a").await?.len(), 2);
     assert!(locks.evict(&holder, Evict::AtOnce, Identity::here("ann")).await?);
-    assert!(!second.is_held() && !third.is_held() && locks.try_lock("a").await?.is_some());
+    assert!(!second.is_held() && !third.is_held() && locks.try_lock("a").await.optional()?.is_some());
     Ok(())
 }
 
@@ -124,7 +125,7 @@ async fn calls_outside_the_capabilities_are_rejected() {
     let guard = locks.lock("a").await.unwrap();
     for (error, expected) in [
         (locks.lock_shared("a").await.unwrap_err(), no_shared_locks()),
-        (locks.try_lock_shared("a").await.unwrap_err(), no_shared_locks()),
+        (locks.try_lock_shared("a").await.optional().unwrap_err(), no_shared_locks()),
         (locks.once("a", &Run::named("1")).await.unwrap_err(), no_records()),
     ] {
         assert_eq!(error.to_string(), expected.with_key(guard.key()).to_string());
@@ -143,7 +144,7 @@ async fn closing_a_client_only_fails_its_own_calls() {
     let permits = client.permits("b", 1);
     let (guard, permit, ()) = tokio::join!(biased; client.lock("a"), permits.acquire(), client.close());
     assert_eq!([guard.unwrap_err().kind(), permit.unwrap_err().kind()], [ErrorKind::Closed; 2]);
-    assert!(locks.try_lock("c").await.unwrap().is_some());
+    assert!(locks.try_lock("c").await.optional().unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +164,7 @@ async fn two_simulated_servers_are_not_mistaken_for_one() {
     let servers = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster);
     let [new, old] = [servers; 2].map(TestLocker::with_capabilities);
     let _held = old.lock("a").await.unwrap();
-    assert!(new.also_locking(old).try_lock("a").await.unwrap().is_none());
+    assert!(new.also_locking(old).try_lock("a").await.optional().unwrap().is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,5 +204,17 @@ async fn a_detached_lock_is_resumed_once_or_expires() -> anyhow::Result<()> {
     assert_eq!(failure("job").await, ErrorKind::Lost);
     let unsupported = TestLocker::with_capabilities(crate::LocalLocker::CAPABILITIES).lock("a").await?;
     assert_eq!(unsupported.detach("job", minute).await.unwrap_err().kind(), ErrorKind::Unsupported);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_lost_and_freed_at_its_hold_limit() -> Result<()> {
+    let locks = TestLocker::new();
+    let hung = locks.lock("job").await?;
+    hung.limit_hold(Duration::from_secs(1))?;
+    hung.limit_hold(Duration::from_secs(60))?;
+    assert!(locks.lock_timeout("job", Duration::from_secs(30)).await.optional()?.is_none());
+    let _next = locks.lock("job").await?;
+    assert_eq!(hung.loss_reason(), Some(LossReason::MaxHold));
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use lock_conformance::{assert_rejected, soon};
-use lock_local::{AnyLocker, ErrorKind, LocalLocker, lock_core::Locker};
+use lock_local::{AnyLocker, ErrorKind, LocalLocker, OptionalExt, lock_core::Locker};
 use tokio::{
     task::{self, JoinSet},
     time::{self, Instant},
@@ -27,11 +27,15 @@ fn threads_can_block_on_a_lock() {
     let locks = LocalLocker::new();
     let guard = locks.blocking_lock(KEY).unwrap();
     for timeout in [Duration::ZERO, Duration::from_millis(1)] {
-        assert!(locks.blocking_try_lock_for(KEY, timeout).unwrap().is_none());
+        assert!(locks.blocking_lock_timeout(KEY, timeout).optional().unwrap().is_none());
     }
-    assert!(LocalLocker::new().try_lock_now(KEY).unwrap().is_some(), "only clones share their locks");
+    assert!(
+        LocalLocker::new().try_lock_now(KEY).optional().unwrap().is_some(),
+        "only clones share their locks"
+    );
     thread::scope(|scope| {
-        let waiter = scope.spawn(|| locks.blocking_try_lock_for(KEY, Duration::MAX).unwrap().is_some());
+        let waiter =
+            scope.spawn(|| locks.blocking_lock_timeout(KEY, Duration::MAX).optional().unwrap().is_some());
         drop(guard);
         assert!(waiter.join().unwrap());
     });
@@ -91,10 +95,10 @@ async fn the_timeout_covers_all_keys() {
         time::sleep(Duration::from_secs(6)).await;
         drop(first);
     };
-    let (result, ()) = tokio::join!(locks.try_lock_all_for(["a", "b"], Duration::from_secs(10)), release);
-    assert!(result.unwrap().is_none());
+    let (result, ()) = tokio::join!(locks.lock_all_timeout(["a", "b"], Duration::from_secs(10)), release);
+    assert!(result.optional().unwrap().is_none());
     assert_eq!(start.elapsed().as_secs(), 10);
-    assert!(locks.try_lock("a").await.unwrap().is_some());
+    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
 }
 
 #[tokio::test]

@@ -1,13 +1,13 @@
 //! Semaphores within one process.
 
-use lock_local::Permit;
+use lock_local::{OptionalExt, Permit};
 
 use super::*;
 
 #[tokio::test]
 async fn there_is_no_limit_on_permits() {
     let permits = AnyLocker::from(LocalLocker::new()).permits("gpu", usize::MAX);
-    let held: [Permit; 2] = [permits.acquire().await.unwrap(), permits.try_acquire().await.unwrap().unwrap()];
+    let held: [Permit; 2] = [permits.acquire().await.unwrap(), permits.try_acquire().await.unwrap()];
     assert_eq!(permits.holders().await.unwrap().len(), held.len());
 }
 
@@ -31,7 +31,7 @@ fn n_callers_always_fit_into_n_permits() {
     let permits = spy::spy_on(LocalLocker::new().into(), thread::yield_now).permits("gpu", CALLERS);
     let call = async || {
         for _ in 0..100 {
-            let _permit = permits.try_acquire().await.unwrap().expect("each caller has a permit");
+            let _permit = permits.try_acquire().await.expect("each caller has a permit");
             thread::yield_now();
         }
     };
@@ -46,7 +46,7 @@ fn n_callers_always_fit_into_n_permits() {
 async fn keys_that_were_locked_before_the_first_semaphore_are_skipped() {
     let locks = LocalLocker::new();
     let _direct = [0, usize::MAX].map(|index| locks.blocking_lock(&format!("gpu#permit{index}")).unwrap());
-    assert_eq!(locks.permits("gpu", 2).try_acquire().await.unwrap().unwrap().slot(), 1);
+    assert_eq!(locks.permits("gpu", 2).try_acquire().await.unwrap().slot(), 1);
 }
 
 /// The caller is dropped after it has found the permit, and before it has locked it.
@@ -65,7 +65,7 @@ async fn a_cancelled_caller_does_not_keep_its_permit_from_others() {
             assert!(permit.is_ok());
         } else {
             drop(cancelled);
-            assert!(permits.try_acquire().await.unwrap().is_some());
+            assert!(permits.try_acquire().await.optional().unwrap().is_some());
         }
     }
 }

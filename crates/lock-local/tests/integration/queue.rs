@@ -7,7 +7,7 @@ use std::{
 };
 
 use cooked_waker::{IntoWaker, WakeRef};
-use lock_local::{LockGuard, Result};
+use lock_local::{LockGuard, OptionalExt, Result};
 use tokio_test::{
     assert_pending, assert_ready_ok,
     task::{self, Spawn},
@@ -24,11 +24,11 @@ fn waiter(locks: &LocalLocker) -> Spawn<impl Future<Output = Result<LockGuard>> 
 }
 
 fn holder(locks: &LocalLocker) -> LockGuard {
-    locks.try_lock_now(KEY).unwrap().expect("the key is free")
+    locks.try_lock_now(KEY).expect("the key is free")
 }
 
 fn is_free(locks: &LocalLocker) -> bool {
-    locks.try_lock_now(KEY).unwrap().is_some()
+    locks.try_lock_now(KEY).optional().unwrap().is_some()
 }
 
 #[test]

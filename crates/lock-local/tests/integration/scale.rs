@@ -6,6 +6,8 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
+use lock_core::OptionalExt;
+
 use super::*;
 
 const MANY: usize = 10_000;
@@ -63,7 +65,7 @@ async fn a_permit_takes_one_attempt_and_a_refusal_none() {
         let count = Arc::clone(&attempts.0);
         let permits = spy::spy_on(locks, move || _ = count.fetch_add(1, Relaxed)).permits("gpu", MANY);
         let mut held = Vec::new();
-        while let Some(permit) = permits.try_acquire().await.unwrap() {
+        while let Some(permit) = permits.try_acquire().await.optional().unwrap() {
             held.push(permit);
         }
         assert_eq!((held.len(), attempts.take()), (MANY, MANY));

@@ -1,6 +1,6 @@
 //! Shared locks, one poll at a time.
 
-use lock_local::{LockGuard, LockHolder, Result};
+use lock_local::{LockGuard, OptionalExt, Result, inspect::LockHolder};
 use tokio_test::{
     assert_pending, assert_ready_ok,
     task::{self, Spawn},
@@ -37,7 +37,7 @@ fn readers_and_writers_are_served_in_order() {
     let info: LockHolder = holder(&locks);
     assert_eq!((info.readers, info.waiting), (Some(2), Some(2)));
     assert_eq!([reader_a.fencing_token(), reader_b.fencing_token()], [info.fencing_token; 2]);
-    assert!(locks.blocking_try_lock_shared_for(KEY, Duration::ZERO).unwrap().is_none());
+    assert!(locks.blocking_lock_shared_timeout(KEY, Duration::ZERO).optional().unwrap().is_none());
 
     drop(reader_a);
     assert_pending!(writer.poll());
@@ -64,7 +64,10 @@ fn a_cancelled_writer_admits_the_readers_behind_it() {
     drop(cancelled);
     assert!(unpolled.is_woken());
     assert_eq!(holder(&locks).readers, Some(2));
-    assert!(locks.try_lock_shared_now(KEY).unwrap().is_none(), "the second writer is still waiting");
+    assert!(
+        locks.try_lock_shared_now(KEY).optional().unwrap().is_none(),
+        "the second writer is still waiting"
+    );
     drop(first);
     assert_pending!(writer.poll());
     drop(unpolled);
@@ -76,14 +79,14 @@ fn a_cancelled_writer_admits_the_readers_behind_it() {
 async fn the_test_locker_simulates_failures_of_readers() {
     let locks = lock_local::testing::TestLocker::new();
     let readers: [LockGuard; 2] =
-        [locks.lock_shared(KEY).await.unwrap(), locks.try_lock_shared(KEY).await.unwrap().unwrap()];
+        [locks.lock_shared(KEY).await.unwrap(), locks.try_lock_shared(KEY).await.unwrap()];
     assert!(locks.lose(KEY));
     assert!(readers.iter().all(|reader| reader.is_shared() && !reader.is_held()));
-    assert!(locks.try_lock(KEY).await.unwrap().is_some());
+    assert!(locks.try_lock(KEY).await.optional().unwrap().is_some());
     assert!(!locks.lose(KEY));
     locks.fail_with(Some(ErrorKind::Unavailable));
     assert_rejected(locks.lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
     assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
-    let mut timed = task::spawn(locks.try_lock_shared_for(KEY, std::time::Duration::MAX));
+    let mut timed = task::spawn(locks.lock_shared_timeout(KEY, std::time::Duration::MAX));
     assert_rejected(tokio_test::assert_ready!(timed.poll()), ErrorKind::Unavailable, "simulated");
 }

@@ -1,8 +1,9 @@
 //! A wrapper that sees each attempt on a key. An observer only sees the application's calls.
 
 use lock_local::lock_core::{
-    Capabilities, Key, LockGuard, Result,
+    Key, LockGuard, Result,
     backend::{Backend, PermitQueue, RetryPolicy, WaitingBackend},
+    inspect::Capabilities,
 };
 
 use super::*;

@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use lock_conformance::{MemoryServer, MemoryStore};
-use lock_core::{AnyLocker, Locker, Once, Options, Run, backend::Leased};
+use lock_core::{AnyLocker, Locker, Once, OptionalExt, Options, Run, backend::Leased};
 use lock_local::LocalLocker;
 use lock_metrics::LockMetrics;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -65,8 +65,8 @@ async fn orders(locks: AnyLocker, worker: u64) {
         let key = format!("orders/{}", round % 5);
         let work = Duration::from_millis(5 + round * 7 % 40);
         let guard = match round % 4 {
-            0 => locks.try_lock(&key).await,
-            1 => locks.try_lock_for(&key, work).await,
+            0 => locks.try_lock(&key).await.optional(),
+            1 => locks.lock_timeout(&key, work).await.optional(),
             _ => locks.lock(&key).await.map(Some),
         };
         work_for(work).await;

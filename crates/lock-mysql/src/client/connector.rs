@@ -9,8 +9,9 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
+    __private::TlsReloader,
     Credential, Error, ErrorKind, Result,
-    backend::{ReconnectBackoff, TlsReloader, with_reported_steps},
+    backend::{ReconnectBackoff, with_reported_steps},
 };
 use mysql_async::{Conn, DriverError, Error as ClientError, OptsBuilder, SslOpts};
 use parking_lot::Mutex;

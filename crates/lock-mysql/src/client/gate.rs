@@ -3,9 +3,9 @@
 use std::{pin::pin, time::Duration};
 
 use lock_core::{
-    __private::{GatedServer, Observation, ServerRow, SqlGate},
+    __private::{GatedServer, Observation, ServerRow, SqlGate, on_timeout_restart},
     ErrorKind, Result,
-    backend::{on_timeout_restart, restart_timeout, with_timeout},
+    backend::{restart_timeout, with_timeout},
 };
 use tokio::time::Instant;
 

@@ -6,7 +6,10 @@ pub(crate) mod tls;
 
 use std::{fmt, time::Duration};
 
-use lock_core::{__private::misspelled_name, Credential, CredentialProvider, Result, backend::is_wrapping};
+use lock_core::{
+    __private::{is_wrapping, misspelled_name},
+    Credential, CredentialProvider, Result,
+};
 use mysql_async::{Opts, OptsBuilder};
 use url::Url;
 

@@ -1,6 +1,6 @@
 //! The TLS parameters of a URL, which mean the same as the options of the `mysql` client.
 
-use lock_core::{Result, backend::read_pem};
+use lock_core::{__private::read_pem, Result};
 use mysql_async::SslOpts;
 
 use crate::error::invalid_url;

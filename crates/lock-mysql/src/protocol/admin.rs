@@ -1,6 +1,9 @@
 //! The statements that list and evict holders.
 
-use lock_core::{Evict, Eviction, LockHolder};
+use lock_core::{
+    Evict,
+    inspect::{Eviction, LockHolder},
+};
 
 use crate::protocol::{
     row::{ENTRY_LEN, Id, OWNER_SUFFIX_LEN},

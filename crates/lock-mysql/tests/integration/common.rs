@@ -9,7 +9,7 @@ pub(crate) use lock_conformance::{
     wait,
 };
 pub(crate) use lock_mysql::{
-    ErrorKind, LockGuard, MysqlLocker, Options, SETUP_SQL,
+    ErrorKind, LockGuard, MysqlLocker, OptionalExt, Options, SETUP_SQL,
     mysql_async::{Conn, OptsBuilder, prelude::Queryable},
 };
 pub(crate) use test_cluster::{Mysql, Proxy, Scaled, mysql::url};
@@ -34,7 +34,7 @@ pub(crate) async fn client(url: &str) -> Result<Conn> {
 }
 
 pub(crate) async fn take(locks: &MysqlLocker, key: &str) -> Result<LockGuard> {
-    locks.try_lock(key).await?.context("the key should be free")
+    locks.try_lock(key).await.context("the key should be free")
 }
 
 /// Creates the tables, and an account with only the permissions that the README lists. Returns its URL.

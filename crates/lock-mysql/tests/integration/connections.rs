@@ -11,7 +11,7 @@ async fn a_lock_outlasts_wait_timeout() -> Result<()> {
     let (locks, idle) = (connect_with_ttl(&server.url(), TTL.get()).await?, connect(&server.url()).await?);
     let guards = [take(&locks, KEY).await?];
     assert_held_for(&guards, TTL.get()).await;
-    ensure!(idle.try_lock(KEY).await?.is_none());
+    ensure!(idle.try_lock(KEY).await.optional()?.is_none());
     try_join_all(guards.map(LockGuard::release)).await?;
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use lock_mysql::{
     FENCE_SQL,
-    lock_core::{Evict, Identity},
+    lock_core::{Evict, inspect::Identity},
 };
 
 use crate::common::*;
@@ -39,7 +39,7 @@ async fn a_switchover_loses_no_lock() -> Result<()> {
     new.end_recovery_pause()?;
     let _guard = take(&newcomer, KEY).await?;
     for locks in &idle {
-        ensure!(locks.try_lock(KEY).await?.is_none(), "the old primary granted the key");
+        ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the old primary granted the key");
     }
     assert_held_for(&guards, TTL.get()).await;
     ensure!(!waiter.is_finished());
@@ -97,7 +97,7 @@ async fn a_write_that_is_killed_before_the_replica_has_it_fails() -> Result<()> 
             locks.evict(&holder, Evict::AtOnce, Identity::here("operator")).await.is_err(),
             "the eviction was confirmed"
         );
-        ensure!(locks.try_lock("other").await.is_err(), "the grant was confirmed");
+        ensure!(locks.try_lock("other").await.optional().is_err(), "the grant was confirmed");
         Ok(())
     };
     tokio::select! {

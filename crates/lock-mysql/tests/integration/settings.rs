@@ -16,7 +16,7 @@ async fn clients_with_different_defaults_share_their_locks() -> Result<()> {
     assert_handoff(&west, &east, KEY).await;
     assert_handoff(&east, &west, KEY).await;
     let _guard = west.lock("held").await?;
-    let waited = east.try_lock_for("held", Duration::from_millis(100)).await?;
+    let waited = east.lock_timeout("held", Duration::from_millis(100)).await.optional()?;
     ensure!(waited.is_none(), "a row that was found but not changed is not a grant");
     assert_held_for(&hold_many(&east, 10).await?, TTL.get()).await;
     Ok(())
@@ -36,7 +36,7 @@ async fn the_clock_ignores_daylight_saving_time() -> Result<()> {
     let locks = connect(&url).await?;
     let guard = take(&locks, KEY).await?;
     assert_eq!(guard.fencing_token().get(), 1_711_852_200_000_000);
-    ensure!(locks.try_lock(KEY).await?.is_none());
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none());
     Ok(guard.release().await?)
 }
 

@@ -90,7 +90,9 @@ async fn racing_inserts_have_one_winner_and_no_deadlock() -> Result<()> {
     let lockers = try_join_all((0..16).map(|_| connect(&url))).await?;
     for round in 0..40 {
         // Each locker sends the same keys in another order.
-        let attempt = async |n: usize| lockers[n / 8].try_lock(&format!("{round}/{}", (n + n / 8) % 8)).await;
+        let attempt = async |n: usize| {
+            lockers[n / 8].try_lock(&format!("{round}/{}", (n + n / 8) % 8)).await.optional()
+        };
         assert_eq!(try_join_all((0..128).map(attempt)).await?.iter().flatten().count(), 8);
     }
     assert_eq!(server.sql(DEADLOCKS)?, "0");

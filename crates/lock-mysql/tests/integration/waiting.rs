@@ -27,7 +27,7 @@ async fn a_waiter_joins_the_queues_of_a_semaphore_gradually() -> Result<()> {
     let server = Mysql::start()?;
     let permits = connect(&server.url()).await?.permits(KEY, 32);
     let mut held = Vec::new();
-    while let Some(permit) = permits.try_acquire().await? {
+    while let Some(permit) = permits.try_acquire().await.optional()? {
         held.push(permit);
     }
     server.sql(

@@ -7,8 +7,8 @@ use std::{
 };
 
 use lock_core::{
+    __private::{read_pem, unusable_tls_file},
     Result,
-    backend::{read_pem, unusable_tls_file},
 };
 use object_store::{
     Certificate, ClientOptions,

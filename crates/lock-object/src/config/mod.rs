@@ -12,9 +12,8 @@ pub(crate) mod settings;
 use std::{fmt, str::FromStr};
 
 use lock_core::{
-    __private::{format_query, parse_query},
+    __private::{format_query, is_wrapping, parse_query},
     CredentialProvider, Error, ErrorKind, Result,
-    backend::is_wrapping,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str};
 use reqwest::Url;

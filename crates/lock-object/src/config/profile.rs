@@ -6,7 +6,7 @@ use aws_runtime::env_config::{
     property::PropertiesKey,
 };
 use futures_util::FutureExt;
-use lock_core::{Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Result};
 
 use crate::config::{environment::Environment, files::File, invalid_settings, settings::Settings};
 

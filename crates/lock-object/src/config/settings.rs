@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use lock_core::{Credential, Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Credential, Result};
 use reqwest::Url;
 
 use crate::config::{

@@ -7,8 +7,9 @@ pub(crate) mod check;
 
 use futures_util::future::try_join_all;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Result, Scope, TokenOrder, Waiting,
+    Error, ErrorKind, Key, Result,
     backend::{BootInstant, restart_timeout},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use lock_register::{Page, Register, State, Versioned};
 use object_store::{UpdateVersion, path::Path};

@@ -11,7 +11,7 @@ use lock_conformance::{
     register::http::{self, Gateway},
 };
 use lock_core::{AnyLocker, Error, ErrorKind};
-use lock_object::{ObjectLocker, Target};
+use lock_object::{ObjectLocker, OptionalExt, Target};
 use test_cluster::minio::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 
 use crate::{
@@ -109,7 +109,7 @@ async fn a_redirect_does_not_acknowledge_a_write() -> Result<()> {
             true => Some((redirect, "")),
             false => head.contains("referer:").then_some(("200\r\netag: \"page\"", page)),
         });
-        let error = locks.try_lock(key).await.expect_err("the store has not seen the write");
+        let error = locks.try_lock(key).await.optional().expect_err("the store has not seen the write");
         assert!(format!("{error:?}").contains("redirected"), "{error:?}");
     }
     gateway.set(|_, head| match head.contains("referer:") {

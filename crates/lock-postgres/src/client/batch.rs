@@ -3,8 +3,9 @@
 use std::{pin::pin, sync::Arc};
 
 use lock_core::{
+    __private::PerRuntime,
     Error, ErrorKind, Result,
-    backend::{Batches, Effect, OwnerHex, PerRuntime, Unbatched, with_timeout},
+    backend::{Batches, Effect, OwnerHex, Unbatched, with_timeout},
 };
 use tokio::runtime::Handle;
 use tokio_postgres::Row;

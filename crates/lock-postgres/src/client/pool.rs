@@ -13,9 +13,9 @@ use std::{
 };
 
 use lock_core::{
-    __private::Progress,
+    __private::{PerRuntime, Progress, on_timeout_restart},
     Error, ErrorKind, Result,
-    backend::{PerRuntime, ReconnectBackoff, SharedAttempt, on_timeout_restart},
+    backend::{ReconnectBackoff, SharedAttempt},
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};

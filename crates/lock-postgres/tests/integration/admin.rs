@@ -1,6 +1,9 @@
 //! Listing and evicting holders.
 
-use lock_postgres::{Evict, Identity, LockHolder};
+use lock_postgres::{
+    Evict,
+    inspect::{Identity, LockHolder},
+};
 
 use crate::common::*;
 

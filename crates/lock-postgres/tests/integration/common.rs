@@ -7,7 +7,7 @@ pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::try_join_all;
 pub(crate) use lock_conformance::{assert_paused, assert_rejected, becomes, do_run, log, served, soon, wait};
 pub(crate) use lock_postgres::{
-    ErrorKind, LockGuard, Options, PostgresLocker, setup_sql,
+    ErrorKind, LockGuard, OptionalExt, Options, PostgresLocker, setup_sql,
     tokio_postgres::{self, Client, NoTls},
 };
 pub(crate) use test_cluster::{Postgres, Proxy};

@@ -33,10 +33,9 @@ async fn data_loss_pauses_the_grants_of_all_clients() -> Result<()> {
             let next = soon("the key after the pause", contender.lock(KEY)).await?;
             ensure!(next.fencing_token() > guard.fencing_token(), "{loss}: tokens increase");
             next.release().await?;
-            let late: Option<LockGuard> =
-                soon("an attempt without another pause", idle.try_lock("other")).await?;
+            let late = soon("an attempt without another pause", idle.try_lock("other")).await?;
             let identity = later.holder("other").await?.and_then(|holder| holder.identity);
-            late.context("the key is free")?.release().await?;
+            late.release().await?;
             ensure!(identity.is_some(), "{loss}: the name is stored again");
         }
     }
@@ -99,7 +98,7 @@ async fn rewriting_the_table_does_not_count_as_data_loss() -> Result<()> {
     let locks = connect(&postgres, long_ttl()).await?;
     for maintenance in ["VACUUM FULL lock_lease", &setup_sql("public"), "DROP FUNCTION lock_acquire"] {
         postgres.sql(maintenance)?;
-        locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
+        locks.try_lock(KEY).await.context("the key is free")?.release().await?;
     }
     Ok(())
 }
@@ -112,5 +111,5 @@ async fn a_table_without_primary_key_is_rejected() -> Result<()> {
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "has no primary key");
     assert_rejected(connect(&postgres, long_ttl()).await, ErrorKind::UnsafeConfig, "has no primary key");
     postgres.sql("ALTER TABLE lock_lease ADD PRIMARY KEY (name)")?;
-    Ok(locks.try_lock(KEY).await?.context("the key is free")?.release().await?)
+    Ok(locks.try_lock(KEY).await.context("the key is free")?.release().await?)
 }

@@ -39,15 +39,15 @@ async fn a_promoted_standby_only_keeps_the_locks_that_it_has() -> Result<()> {
     replicated.verify().await?;
     replicated.release().await?;
     to_detach.detach("job", Duration::from_secs(600)).await?;
-    let reader = locks.try_lock_shared_for(KEY, Duration::from_millis(100)).await;
+    let reader = locks.lock_shared_timeout(KEY, Duration::from_millis(100)).await.optional();
     ensure!(reader.is_err_and(|error| error.is_recovery_pause()), "a reader must wait too");
     let impatient = PostgresLocker::connect(url(new.port()), long_ttl().with_recovery_pause(false)).await?;
-    impatient.try_lock("other").await?.context("this locker skips the pause")?.release().await?;
+    impatient.try_lock("other").await.context("this locker skips the pause")?.release().await?;
 
     let resumed = time::timeout(Duration::from_millis(300), locks.resume("detached", "job")).await;
     ensure!(!matches!(resumed, Ok(Ok(_))), "the lost data may have had another resume");
 
-    let attempt = tokio::spawn(async move { newcomer.try_lock(KEY).await });
+    let attempt = tokio::spawn(async move { newcomer.try_lock(KEY).await.optional() });
     new.end_recovery_pause()?;
     let next = soon("the key after the pause", attempt).await??.context("a pause is not a busy key")?;
     ensure!(next.fencing_token() > missed.fencing_token(), "tokens increase");

@@ -2,7 +2,7 @@
 
 use lock_conformance::hold_many;
 use lock_postgres::{
-    lock_core::{Evict, Identity},
+    lock_core::{Evict, inspect::Identity},
     tokio_postgres::error::SqlState,
 };
 use test_cluster::{PgBouncer, scaled};
@@ -40,7 +40,7 @@ async fn a_fenced_transaction_keeps_its_key() -> Result<()> {
     fence(&user, token(&guard)).await?;
     expire_lease(&operator).await?;
     for _ in 0..10 {
-        ensure!(contender.try_lock(KEY).await?.is_none(), "the transaction is still open");
+        ensure!(contender.try_lock(KEY).await.optional()?.is_none(), "the transaction is still open");
     }
     let next = wait(&contender, KEY);
     user.batch_execute("COMMIT").await?;
@@ -143,18 +143,21 @@ async fn the_fence_holds_without_its_row_lock() -> Result<()> {
 
     let row_lock = "SELECT xmax FROM lock_lease WHERE name = 'lock:orders/42'";
     let before = postgres.sql(row_lock)?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the transaction is open");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the transaction is open");
     assert_eq!(
         postgres.sql(row_lock)?,
         before,
         "a grant must not lock the row before it has the advisory lock"
     );
     postgres.sql("DELETE FROM lock_lease WHERE name = 'lock:orders/42'")?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the transaction is open, and the key has no row");
+    ensure!(
+        locks.try_lock(KEY).await.optional()?.is_none(),
+        "the transaction is open, and the key has no row"
+    );
     let elsewhere = PostgresLocker::connect(postgres.url() + "?schema=other", long_ttl()).await?;
-    ensure!(elsewhere.try_lock(KEY).await?.is_some(), "another schema has its own locks");
+    ensure!(elsewhere.try_lock(KEY).await.optional()?.is_some(), "another schema has its own locks");
     user.batch_execute("COMMIT").await?;
-    Ok(locks.try_lock(KEY).await?.context("the key is free")?.release().await?)
+    Ok(locks.try_lock(KEY).await.context("the key is free")?.release().await?)
 }
 
 /// Long keys fill pages quickly, and an old snapshot prevents pruning. So many releases move their row to another page.
@@ -189,7 +192,7 @@ async fn the_fence_holds_while_a_release_moves_the_row() -> Result<()> {
             if fenced.is_ok() {
                 fences += 1;
                 ensure!(
-                    contender.try_lock(&key).await?.is_none(),
+                    contender.try_lock(&key).await.optional()?.is_none(),
                     "a key was granted during a fenced transaction"
                 );
             }
@@ -214,7 +217,8 @@ async fn one_transaction_fences_many_keys_through_a_pooler() -> Result<()> {
     try_join_all(guards.into_iter().map(LockGuard::release)).await?;
 
     let keys: Vec<String> = (0..1000).map(|number| format!("orders/{number}")).collect();
-    let granted = async || try_join_all(keys.iter().map(|key| locks.try_lock(key))).await;
+    let granted =
+        async || try_join_all(keys.iter().map(async |key| locks.try_lock(key).await.optional())).await;
     assert_eq!(granted().await?.iter().flatten().count(), 0);
     assert_eq!(locks.fenced_transactions(KEY).await?.len(), 1);
     user.batch_execute("COMMIT").await?;
@@ -267,12 +271,12 @@ async fn the_fence_rejects_an_evicted_holder() -> Result<()> {
         fence(&user, token(&guard)).await?;
         let holder = operator.holder(KEY).await?.context("the key is held")?;
         ensure!(operator.evict(&holder, mode, Identity::here("ann")).await?, "the key was held");
-        ensure!(operator.try_lock(KEY).await?.is_none(), "the transaction is still open");
+        ensure!(operator.try_lock(KEY).await.optional()?.is_none(), "the transaction is still open");
         user.batch_execute("COMMIT").await?;
         assert_lost(&fence(&user, token(&guard)).await.expect_err("the holder was evicted"));
         // The server sends the error before it releases the advisory lock of the failed call.
         user.batch_execute("SELECT").await?;
-        let is_free = operator.try_lock(KEY).await?.is_some();
+        let is_free = operator.try_lock(KEY).await.optional()?.is_some();
         assert_eq!(is_free, mode == Evict::AtOnce, "only an immediate eviction frees the key");
     }
     Ok(())

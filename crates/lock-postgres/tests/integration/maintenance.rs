@@ -19,7 +19,12 @@ fn short_timeout() -> Options {
 /// Tries new keys until the error contains `cause`.
 pub(crate) async fn wait_for_failure(locks: &PostgresLocker, cause: &str) {
     eventually(cause, HANG_TIMEOUT.get(), || async {
-        let error = locks.try_lock(&rand::random::<u64>().to_string()).await.err().context("it succeeded")?;
+        let error = locks
+            .try_lock(&rand::random::<u64>().to_string())
+            .await
+            .optional()
+            .err()
+            .context("it succeeded")?;
         assert!(error.is_transient(), "{error:?}");
         ensure!(error.to_string().contains(cause), error);
         Ok(())

@@ -33,7 +33,7 @@ async fn a_fenced_permit_is_skipped_until_its_transaction_ends() -> Result<()> {
     let first: Permit = soon("the other permit", first).await??;
     assert_eq!(first.slot(), 1);
     expect_waiters(0).await;
-    ensure!(permits.try_acquire().await?.is_none(), "one permit is held, and the other is fenced");
+    ensure!(permits.try_acquire().await.optional()?.is_none(), "one permit is held, and the other is fenced");
 
     let second = acquire();
     expect_waiters(1).await;

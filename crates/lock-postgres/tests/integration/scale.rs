@@ -67,7 +67,7 @@ async fn the_cost_of_a_call_does_not_grow_with_the_holders() -> Result<()> {
         "a permit and a reader read {costs:?} rows"
     );
 
-    let _last = locks.permits("10000", 10_000).try_acquire().await?.context("one permit is free")?;
+    let _last = locks.permits("10000", 10_000).try_acquire().await.context("one permit is free")?;
     let search = cost(&user, "ASSERT lock_find_permits('lock:10000#permit', 10000, 1, false) = '{}'").await?;
     let lock = cost(&user, "PERFORM lock_acquire('{lock:10000#permit0}', '{me}', 60000)").await?;
     ensure!(search <= 2 * lock, "a full semaphore reads {search} rows, and a held key {lock}");
@@ -83,18 +83,18 @@ async fn a_full_semaphore_finds_released_and_expired_permits() -> Result<()> {
     let mut held = Vec::new();
     // The last range doesn't fit into the free list.
     for released in [0..=0, 10..=29, 100..=309] {
-        ensure!(permits.try_acquire().await?.is_none(), "all permits are held");
+        ensure!(permits.try_acquire().await.optional()?.is_none(), "all permits are held");
         let release = "SELECT lock_release(ARRAY['lock:gpu#permit' || permit], '{other}') \
                        FROM generate_series($1::integer, $2) AS permit";
         user.execute(release, &[released.start(), released.end()]).await?;
         for _ in released {
-            held.push(permits.try_acquire().await?.context("a permit was released")?);
+            held.push(permits.try_acquire().await.context("a permit was released")?);
         }
     }
-    ensure!(permits.try_acquire().await?.is_none(), "all permits are held");
+    ensure!(permits.try_acquire().await.optional()?.is_none(), "all permits are held");
     user.batch_execute("UPDATE lock_lease SET until = now() WHERE name = 'lock:gpu#permit999'").await?;
     soon("the expired permit", async {
-        while permits.try_acquire().await?.is_none() {}
+        while permits.try_acquire().await.optional()?.is_none() {}
         Ok(())
     })
     .await
@@ -109,12 +109,12 @@ async fn a_large_group_expires_with_its_last_reader() -> Result<()> {
         let longest = locks.lock_shared(key).await?;
         add_readers(&user, key, 100, "10 min").await?;
         longest.release().await?;
-        ensure!(locks.try_lock(key).await?.is_none(), "the other readers hold the key");
+        ensure!(locks.try_lock(key).await.optional()?.is_none(), "the other readers hold the key");
     }
     let writer = wait(&locks, "awaited");
     wait_for_sql(&postgres, "SELECT cardinality(waiters) FROM lock_lease WHERE name = 'lock:awaited'", "1")
         .await;
     user.batch_execute("UPDATE lock_lease SET until = now() WHERE starts_with(name, '%share:')").await?;
-    locks.try_lock("tried").await?.context("all readers have expired")?.release().await?;
+    locks.try_lock("tried").await.context("all readers have expired")?.release().await?;
     Ok(served(writer).await.release().await?)
 }

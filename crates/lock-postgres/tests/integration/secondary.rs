@@ -50,10 +50,10 @@ async fn each_name_is_the_lock_that_sql_clients_take() -> Result<()> {
         ensure!(other.execute(&sql, &[]).await? == 0, "{name} is held");
         guard.release().await?;
         ensure!(other.execute(&sql, &[]).await? == 1, "{name} was released");
-        ensure!(locks.try_lock(name).await?.is_none(), "the other client holds {name}");
+        ensure!(locks.try_lock(name).await.optional()?.is_none(), "the other client holds {name}");
     }
-    let _guard = locks.try_lock("42").await?.context("the lock table hashes `lock:42` with another seed")?;
-    ensure!(locks.try_lock("042").await?.is_none(), "the lock is not reentrant");
+    let _guard = locks.try_lock("42").await.context("the lock table hashes `lock:42` with another seed")?;
+    ensure!(locks.try_lock("042").await.optional()?.is_none(), "the lock is not reentrant");
     for name in [KEY, "9223372036854775808", "7,2147483648", "1,2,3"] {
         assert_rejected(locks.lock(name).await, ErrorKind::InvalidInput, "not the name of an advisory lock");
     }

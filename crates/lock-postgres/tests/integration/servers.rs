@@ -20,7 +20,7 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
         format!("postgresql://postgres@127.0.0.1:{},127.0.0.1:{}/postgres", standby.port(), primary.port());
     let locks =
         PostgresLocker::connect(&both, Options::default().with_ttl(scaled(Duration::from_secs(30)))).await?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the key is held");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the key is held");
     let other = locks.lock("orders/43").await?;
     wait_for_sql(&standby, HELD, "2").await;
     primary.kill()?;
@@ -28,7 +28,7 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
     standby.promote()?;
     assert_paused(&locks, "has failed over").await;
     standby.end_recovery_pause()?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the lock was replicated to the standby");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the lock was replicated to the standby");
     other.verify().await?;
     other.release().await?;
     standby.sql("UPDATE lock_lease SET owner = NULL")?;
@@ -45,7 +45,7 @@ async fn acquire_fails_if_the_wait_for_the_standby_is_cancelled() -> Result<()> 
     let locks = connect(&postgres, options).await?;
     postgres.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'")?;
     postgres.restart()?;
-    let attempt = tokio::spawn(async move { locks.try_lock(KEY).await });
+    let attempt = tokio::spawn(async move { locks.try_lock(KEY).await.optional() });
     let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     becomes("the end of the acquire", true, || postgres.sql(cancel).map(|_| attempt.is_finished())).await;
     assert_rejected(attempt.await?, ErrorKind::Unavailable, "synchronous standby");
@@ -86,7 +86,7 @@ async fn a_backward_clock_step_does_not_extend_a_lease() -> Result<()> {
     postgres.sql(&format!("SELECT lock_acquire('{{lock:{KEY}}}', '{{dead}}', 1000)"))?;
     // This simulates a clock that jumps backward.
     postgres.sql("UPDATE lock_lease SET until = until + interval '1 hour' WHERE name <> ''")?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the holder may still be alive");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the holder may still be alive");
     Ok(soon("the key of a dead holder", locks.lock(KEY)).await?.release().await?)
 }
 

@@ -109,7 +109,7 @@ async fn a_key_can_be_acquired_while_its_row_is_swept() -> Result<()> {
     sweep_session.batch_execute(&format!("BEGIN; {}", sweep_sql())).await?;
     let last = "SELECT max(query_start)::text FROM pg_stat_activity WHERE application_name = 'lock-postgres'";
     let before = postgres.sql(last)?;
-    let attempt = tokio::spawn(async move { locks.try_lock(KEY).await });
+    let attempt = tokio::spawn(async move { locks.try_lock(KEY).await.optional() });
     becomes("the acquire attempt", true, || Ok(postgres.sql(last)? != before)).await;
     sweep_session.batch_execute("COMMIT").await?;
     Ok(attempt.await??.context("the key is free")?.release().await?)

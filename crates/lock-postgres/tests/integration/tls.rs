@@ -300,8 +300,7 @@ async fn a_slow_server_has_a_whole_timeout_for_each_response() -> Result<()> {
     let locks = PostgresLocker::connect(url, long_ttl().with_request_timeout(timeout)).await?;
     // Both calls wait for a new connection, and then for each other's requests.
     proxy.reset_all();
-    let (reader, writer) = tokio::try_join!(locks.try_lock_shared(KEY), locks.try_lock("other"))?;
-    ensure!(reader.is_some() && writer.is_some(), "the keys are free");
+    let _guards = tokio::try_join!(locks.try_lock_shared(KEY), locks.try_lock("other"))?;
     assert_eq!(locks.holder(KEY).await?.context("the key is held")?.readers, Some(1));
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key};
+use lock_core::{AnyLocker, Key, inspect::Capabilities};
 use lock_postgres::{
     Options, PostgresLocker,
     tokio_postgres::{self, NoTls},

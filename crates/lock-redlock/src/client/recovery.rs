@@ -418,7 +418,7 @@ impl DataLossRecovery {
                  servers are needed to determine which; start all servers"
             )
         };
-        lock_core::backend::note_paused_time(&mut message);
+        lock_core::__private::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message).with_source(failure).without_effect()
     }
 }

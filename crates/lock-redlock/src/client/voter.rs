@@ -4,9 +4,9 @@
 //! while. After that, one caller probes it on behalf of all others: `should_contact` atomically extends the skip
 //! period, and only returns `true` to the caller that succeeds. Any response marks the server as responsive again.
 //!
-//! A vote request that was dropped or has failed can still arrive later. `client/abandoned.rs` in `lock-redis-common` explains
-//! how the cleanup is ordered after it, and `reject_delayed.lua` how the server rejects it. A claim's vote requests are
-//! dropped before its cleanup starts, so `AbandonGuard` records them in time.
+//! A vote request that was dropped or has failed can still arrive later. `client/abandoned.rs` in `lock-redis-common`
+//! explains how the cleanup is ordered after it, and `reject_delayed.lua` how the server rejects it. A claim's vote
+//! requests are dropped before its cleanup starts, so `AbandonGuard` records them in time.
 
 use std::{
     ptr,

@@ -37,7 +37,8 @@ pub(crate) fn member_suffix(channel: &str, is_notifiable: bool) -> &str {
     if is_notifiable { channel } else { "?" }
 }
 
-/// The inputs of `acquire.lua`. A waiter sends 12 keys and arguments, which is the most that `lock-redis-common` can batch.
+/// The inputs of `acquire.lua`. A waiter sends 12 keys and arguments, which is the most that `lock-redis-common` can
+/// batch.
 pub(crate) struct VoteArgs<'a> {
     pub(crate) names: &'a Names,
     /// The name of the metadata hash.

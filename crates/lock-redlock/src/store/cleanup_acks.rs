@@ -3,7 +3,10 @@
 //! A retry must skip those servers, because the lock may since have migrated back to them from another cluster, with
 //! the same owner ID.
 
-use lock_core::backend::{BootInstant, Claim, ExpiringMap, OwnerId};
+use lock_core::{
+    __private::ExpiringMap,
+    backend::{BootInstant, Claim, OwnerId},
+};
 
 /// The indices of the servers that have acknowledged each unfinished cleanup.
 #[derive(Default)]

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use lock_core::backend::{BootInstant, Claim, ExpiringMap, OwnerId};
+use lock_core::{
+    __private::ExpiringMap,
+    backend::{BootInstant, Claim, OwnerId},
+};
 use lock_redis_common::Response;
 
 use crate::protocol::scripts::Reply;

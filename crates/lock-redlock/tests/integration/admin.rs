@@ -1,7 +1,10 @@
 //! Listing and breaking locks on unhealthy servers.
 
 use lock_core::backend::LockerContext;
-use lock_redlock::{Evict, Identity, LockHolder, ServerState, ServerStatus};
+use lock_redlock::{
+    Evict, ServerState, ServerStatus,
+    inspect::{Identity, LockHolder},
+};
 
 use crate::common::*;
 

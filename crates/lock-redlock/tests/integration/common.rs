@@ -12,7 +12,7 @@ pub(crate) use lock_conformance::{
     HANG_TIMEOUT, assert_held_for, assert_rejected, becomes, eventually, hold_many, log, options_with_ttl,
     served, soon, wait,
 };
-pub(crate) use lock_redlock::{ErrorKind, LockGuard, Options, RedlockLocker, Target};
+pub(crate) use lock_redlock::{ErrorKind, LockGuard, OptionalExt, Options, RedlockLocker, Target};
 pub(crate) use test_cluster::{
     Behaviour::{self, Delay, Pass, Stall, Swallow},
     Direction::{self, ToClient, ToServer},
@@ -153,7 +153,7 @@ pub(crate) fn can_vote(redis: &Redis, metadata: &str) -> Result<bool> {
 /// Waits until a server can vote again. This keeps using `locks`, because only active clients restore a vote.
 pub(crate) async fn wait_for_recovery(redis: &Redis, metadata: &str, locks: &RedlockLocker) {
     eventually("the vote", HANG_TIMEOUT.get(), || async {
-        if let Ok(Some(guard)) = locks.try_lock("another").await {
+        if let Ok(Some(guard)) = locks.try_lock("another").await.optional() {
             guard.release().await?;
         }
         ensure!(can_vote(redis, metadata)?, "the server cannot vote");

@@ -58,7 +58,7 @@ async fn exactly_one_concurrent_try_lock_succeeds() -> Result<()> {
             let start = Arc::clone(&start);
             tasks.spawn(async move {
                 start.wait().await;
-                locks.try_lock(KEY).await
+                locks.try_lock(KEY).await.optional()
             });
         }
         let results = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -87,7 +87,7 @@ async fn rejected_try_lock_needs_no_cleanup() -> Result<()> {
     cluster.wait_for_votes(5).await;
     let before = cluster.requests().iter().sum::<u64>();
     for _ in 0..ATTEMPTS {
-        assert!(contender.try_lock(KEY).await?.is_none(), "a held lock was acquired");
+        assert!(contender.try_lock(KEY).await.optional()?.is_none(), "a held lock was acquired");
     }
     // Wait for any pending cleanups.
     contender.close().await;

@@ -186,7 +186,7 @@ async fn assert_never_held_twice(guard: &LockGuard, contender: &RedlockLocker) -
     let mut attempts = 0;
     let start = Instant::now();
     while guard.is_held() && start.elapsed() < 2 * TTL.get() {
-        let next = contender.try_lock(KEY).await;
+        let next = contender.try_lock(KEY).await.optional();
         ensure!(
             !(matches!(next, Ok(Some(_))) && guard.is_held()),
             "two clients hold the key after {attempts} attempts"

@@ -137,9 +137,9 @@ async fn replicas_have_no_vote() -> Result<()> {
     cluster.servers[2].follow(port)?;
     for (result, expected) in [
         (cluster.locker(long_ttl()).await.map(drop), "replica"),
-        (contender.try_lock(KEY).await.map(drop), "replica"),
+        (contender.try_lock(KEY).await.optional().map(drop), "replica"),
         // This locker has been rejected before, so it temporarily skips a server.
-        (late.try_lock(KEY).await.map(drop), "did not vote"),
+        (late.try_lock(KEY).await.optional().map(drop), "did not vote"),
     ] {
         assert_rejected(result, ErrorKind::Unavailable, expected);
     }

@@ -14,7 +14,7 @@ async fn frozen_server_does_not_hide_another_holder_behind_a_dropped_guard() -> 
     cluster.servers[2].pause()?;
     drop(guard);
     let _held = soon("the key", other.lock(KEY)).await?;
-    ensure!(locks.try_lock(KEY).await?.is_none());
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none());
     Ok(())
 }
 
@@ -50,7 +50,7 @@ async fn locks_survive_the_failure_of_a_minority() -> Result<()> {
                     broken + 1,
                     guard.loss_reason()
                 );
-                ensure!(contender.try_lock(KEY).await?.is_none(), "a held lock was acquired");
+                ensure!(contender.try_lock(KEY).await.optional()?.is_none(), "a held lock was acquired");
                 locks.lock("another").await?.release().await?;
                 // why: a pause between rounds
                 time::sleep(Duration::from_millis(20)).await;
@@ -74,7 +74,8 @@ async fn the_failure_that_cost_the_quorum_is_the_cause() -> Result<()> {
     cluster.servers[0].kill()?;
     locks.lock("another").await?.release().await?;
     cluster.servers[1].pause()?;
-    let error: anyhow::Error = locks.try_lock(KEY).await.err().context("one server is not a quorum")?.into();
+    let error: anyhow::Error =
+        locks.try_lock(KEY).await.optional().err().context("one server is not a quorum")?.into();
     ensure!(format!("{error:#}").contains("no response within"), "{error:#}");
     Ok(())
 }
@@ -90,12 +91,12 @@ async fn skipped_server_is_contacted_if_the_quorum_needs_it() -> Result<()> {
         cluster.servers[0].kill()?;
         // With a second server down, the acquire has to observe both failures.
         cluster.servers[1].kill()?;
-        ensure!(locks.try_lock("another").await.is_err());
+        ensure!(locks.try_lock("another").await.optional().is_err());
         cluster.servers[1].restart()?;
         cycle(&locks).await?;
         cluster.servers[0].restart()?;
         cluster.servers[2].kill()?;
-        ensure!(locks.try_lock(KEY).await?.is_some(), "a majority is available");
+        ensure!(locks.try_lock(KEY).await.optional()?.is_some(), "a majority is available");
     }
     Ok(())
 }
@@ -109,8 +110,8 @@ async fn outage_is_reported_as_unavailable() -> Result<()> {
     cluster.wait_for_votes(5).await;
     cluster.servers[..3].iter().try_for_each(Redis::pause)?;
     for result in [
-        contender.try_lock(KEY).await.map(drop),
-        contender.try_lock("another").await.map(drop),
+        contender.try_lock(KEY).await.optional().map(drop),
+        contender.try_lock("another").await.optional().map(drop),
         guard.verify().await,
         cluster.locker(short_timeouts()).await.map(drop),
     ] {
@@ -177,7 +178,7 @@ async fn release_succeeds_after_all_connections_stalled() -> Result<()> {
     for round in 0..10 {
         let guard = locks.lock(KEY).await?;
         cluster.servers.iter().try_for_each(Redis::pause)?;
-        ensure!(locks.try_lock("another").await.is_err(), "all servers are paused");
+        ensure!(locks.try_lock("another").await.optional().is_err(), "all servers are paused");
         cluster.servers.iter().try_for_each(Redis::resume)?;
         guard.release().await.with_context(|| format!("round {round}"))?;
     }

@@ -139,7 +139,7 @@ impl Usage {
             Self::Drop => drop(locks.lock(KEY).await?),
             Self::Handoff => drop(tokio::try_join!(cycle(locks), cycle(locks))?),
             Self::Cancel => drop(futures_util::FutureExt::now_or_never(locks.lock(KEY))),
-            Self::BusyTry => assert!(locks.try_lock(KEY).await?.is_none()),
+            Self::BusyTry => assert!(locks.try_lock(KEY).await.optional()?.is_none()),
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ async fn needs_a_majority_and_treats_a_split_vote_as_contention() -> Result<()> 
     cluster.proxies[2].reject_connections(true);
     for servers in [2, 3] {
         cluster.wait_until_empty().await;
-        ensure!(connect(servers).await?.try_lock(KEY).await?.is_none());
+        ensure!(connect(servers).await?.try_lock(KEY).await.optional()?.is_none());
         becomes("our vote", Some(0), || Ok(cluster.servers[1].command(&["EXISTS", KEY])?.as_int())).await;
     }
     let locks = connect(3).await?;

@@ -2,7 +2,7 @@
 
 use lock_core::backend::LockerContext;
 use lock_redlock::{
-    FencingToken, Key, RedlockStore,
+    FencingToken, Key, OptionalExt, RedlockStore,
     lock_core::{
         backend::OwnerId,
         movable::{CopyLabel, Epoch, Marker, MoveId, NotOpen, Slot, SlotHold, SlotStore},
@@ -76,7 +76,7 @@ async fn minority_cannot_open_a_slot() -> Result<()> {
     for name in ["df accepted", "df learned"] {
         cluster.servers[0].command(&["HSET", METADATA, name, &format!("{ballot} open 0")])?;
     }
-    let error = locks.try_lock(KEY).await.err().context("a closed slot granted a lock")?;
+    let error = locks.try_lock(KEY).await.optional().err().context("a closed slot granted a lock")?;
     let not_open = NotOpen::of(&error).with_context(|| format!("{error}"))?;
     ensure!(not_open.marker == Some(marker(PREPARING)));
     becomes("the one vote", Some(0), || Ok(cluster.servers[0].command(&["EXISTS", NAME])?.as_int())).await;
@@ -174,7 +174,7 @@ async fn a_server_without_data_waits_for_copies() -> Result<()> {
     let started = Instant::now();
     // This is twice the longest TTL.
     while started.elapsed() < scaled(Duration::from_secs(4)) {
-        ensure!(!matches!(locks.try_lock(KEY).await, Ok(Some(_))), "the copy must block the key");
+        ensure!(!matches!(locks.try_lock(KEY).await.optional(), Ok(Some(_))), "the copy must block the key");
         ensure!(!can_vote(&cluster.servers[0], METADATA)?);
         time::sleep(Duration::from_millis(50)).await; // why: a bounded poll of a condition
     }
@@ -192,7 +192,7 @@ async fn holder_overwrites_a_leftover_copy() -> Result<()> {
     let locks = connect_with_marker(&cluster, PREPARING, short_timeouts()).await?;
     ensure!(store(&locks).put_copies(slot(), &marker(PREPARING), &[copy()]).await?);
     change(&locks, PREPARING, "open 1").await?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the copy must block the key");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the copy must block the key");
     for redis in &cluster.servers[..2] {
         redis.command(&["DEL", NAME])?;
     }

@@ -1,6 +1,6 @@
 //! The order of waiters, their notifications, and waiters that have crashed.
 
-use lock_core::{Evict, Identity, backend::with_background};
+use lock_core::{Evict, backend::with_background, inspect::Identity};
 use tokio::runtime::{self, Runtime};
 
 use crate::{
@@ -155,11 +155,11 @@ async fn try_lock_does_not_overtake_the_next_waiter() -> Result<()> {
     let cluster = Cluster::start(5)?;
     let locks = cluster.direct_locker().await?;
     reserve(&cluster.servers[..3])?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "the key is reserved on a majority");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_none(), "the key is reserved on a majority");
     cluster.wait_for_votes(0).await;
     cluster.command_all(&["DEL", QUEUE])?;
     reserve(&cluster.servers[..2])?;
-    let guard = locks.try_lock(KEY).await?;
+    let guard = locks.try_lock(KEY).await.optional()?;
     cluster.wait_for_votes(5).await;
     // With a leftover reservation, the release would assume that its waiter was notified or has missed its turn.
     let first = cluster.servers[0].command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
@@ -259,7 +259,7 @@ async fn waiter_without_permissions_fails_or_polls() -> Result<()> {
     cluster.wait_for_votes(3).await;
     let urls = cluster.with_user(&["-@sortedset"])?;
     let waiter = RedlockLocker::connect(urls, short_ttl()).await?;
-    ensure!(waiter.try_lock(KEY).await?.is_none(), "a held lock was acquired");
+    ensure!(waiter.try_lock(KEY).await.optional()?.is_none(), "a held lock was acquired");
     // This waiter can't join the queue, so it would never be notified of a release.
     assert_rejected(soon("the rejection", waiter.lock(KEY)).await, ErrorKind::Auth, "to run Z");
     guard.release().await?;

@@ -1,7 +1,10 @@
 //! Listing and breaking locks with a full server, unsafe settings or limited permissions.
 
-use lock_core::HolderPage;
-use lock_setnx::{Evict, Identity, LockHolder};
+use lock_core::inspect::HolderPage;
+use lock_setnx::{
+    Evict,
+    inspect::{Identity, LockHolder},
+};
 
 use crate::common::*;
 

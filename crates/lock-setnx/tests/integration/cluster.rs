@@ -110,7 +110,7 @@ async fn frozen_node_only_loses_its_own_locks() -> Result<()> {
     let frozen_key = zero.clone();
     let contender = tokio::spawn(async move {
         loop {
-            let _ = others.try_lock(&frozen_key).await;
+            let _ = others.try_lock(&frozen_key).await.optional();
         }
     });
     soon("the loss", on_frozen_node.lost()).await;
@@ -136,7 +136,7 @@ async fn a_slow_cluster_grants_and_renews_locks() -> Result<()> {
     let nodes = Cluster::start()?;
     let (proxies, urls) = slow_down(&nodes.0)?;
     let locks = cluster(&urls, Options::default()).await?;
-    locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
+    locks.try_lock(KEY).await.context("the key is free")?.release().await?;
     let guard = locks.lock(KEY).await?;
     // From now on, every response arrives after the request timeout.
     for proxy in &proxies {
@@ -170,7 +170,7 @@ async fn a_slow_sentinel_leads_to_a_slow_primary() -> Result<()> {
         proxy.set(ToClient, Delay(Duration::from_secs(1)));
     }
     let locks = connect("redis://clerk:secret@Locks").await?;
-    let guard = locks.try_lock(KEY).await?.context("the key is free")?;
+    let guard = locks.try_lock(KEY).await.context("the key is free")?;
     ensure!(primary.command(&["EXISTS", NAME])?.as_int() == Some(1));
     assert_held_for(slice::from_ref(&guard), Duration::from_secs(10)).await;
     Ok(guard.release().await?)
@@ -214,7 +214,7 @@ async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
     let warning = "now belongs to another Redis Cluster";
     // The periodic check of the seeds may notice that first.
     let is_unavailable =
-        async || locks.try_lock("another").await.unwrap_err().kind() == ErrorKind::Unavailable;
+        async || locks.try_lock("another").await.optional().unwrap_err().kind() == ErrorKind::Unavailable;
     soon("the warning", async {
         while is_unavailable().await && log::warnings_containing(warning).is_empty() {}
     })
@@ -240,8 +240,12 @@ async fn rejected_logins_cause_no_busy_loop() -> Result<()> {
     let locks = cluster(&[format!("redis://{}", with_user(&node, &[])?)], long_ttl()).await?;
     node.command(&["ACL", "DELUSER", "clerk"])?;
     let started = Instant::now();
-    join_all((0..20).map(async |key| locks.try_lock(&key.to_string()).await.expect_err("the user is gone")))
-        .await;
+    join_all(
+        (0..20).map(async |key| {
+            locks.try_lock(&key.to_string()).await.optional().expect_err("the user is gone")
+        }),
+    )
+    .await;
     time::sleep(Duration::from_secs(1)).await; // why: the client library keeps connecting in the background
     let (logins, elapsed) = (node.calls("auth")?, started.elapsed());
     ensure!((3..100 * elapsed.as_secs()).contains(&logins), "{logins} logins in {elapsed:?}");
@@ -259,7 +263,7 @@ async fn locker_stops_while_a_seed_belongs_to_another_cluster() -> Result<()> {
     seed.retarget(foreign.address());
     let rejection = async || guard.verify().await.err().ok_or("the lock is confirmed");
     let error = lock_conformance::eventually("a rejection", HANG_TIMEOUT.get(), rejection).await;
-    for result in [Err(error), locks.try_lock(KEY).await] {
+    for result in [Err(error), locks.try_lock(KEY).await.optional()] {
         assert_rejected(result, ErrorKind::UnsafeConfig, "belongs to another Redis Cluster");
     }
     guard.release().await?;
@@ -320,7 +324,7 @@ async fn try_lock_survives_a_hash_slot_migration() -> Result<()> {
         |name: &str| from.command(&["MIGRATE", "127.0.0.1", &to.port().to_string(), name, "0", "1000"]);
     move_key(&locks.name_in_redis(held.key().as_str())?)?;
     held.verify().await?;
-    let attempt = tokio::spawn(async move { locks.try_lock(&key).await });
+    let attempt = tokio::spawn(async move { locks.try_lock(&key).await.optional() });
     becomes("an error", true, || {
         let stats = [from, to].map(|node| node.command(&["INFO", "errorstats"]));
         Ok(stats.into_iter().flatten().any(|stats| stats.text().contains("errorstat_TRYAGAIN")))
@@ -495,7 +499,7 @@ async fn sentinel_client_follows_a_failover() -> Result<()> {
     // The old lock may have been replicated, in which case it lasts until its lease expires.
     lock_conformance::eventually("a lock on the new primary", HANG_TIMEOUT.get(), || async {
         for locks in [&locks, &others] {
-            locks.try_lock(KEY).await?.context("the key is held")?.release().await?;
+            locks.try_lock(KEY).await.context("the key is held")?.release().await?;
         }
         anyhow::Ok(())
     })
@@ -695,7 +699,7 @@ async fn certificate_files_are_reread_on_every_topology() -> Result<()> {
         redis.command(&["CLIENT", "KILL", "TYPE", "normal"])?;
         for locks in &lockers {
             lock_conformance::eventually("a new connection", HANG_TIMEOUT.get(), || async {
-                locks.inspect(KEY).await.inspect_err(|error| assert!(error.is_transient(), "{error:?}"))
+                locks.holder(KEY).await.inspect_err(|error| assert!(error.is_transient(), "{error:?}"))
             })
             .await;
         }

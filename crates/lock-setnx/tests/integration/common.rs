@@ -9,7 +9,7 @@ pub(crate) use lock_conformance::{
     HANG_TIMEOUT, assert_held_for, assert_rejected, becomes, hold_many, log, options_with_ttl, served, soon,
     wait,
 };
-pub(crate) use lock_setnx::{ErrorKind, LockGuard, Options, SetnxLocker, Target};
+pub(crate) use lock_setnx::{ErrorKind, LockGuard, OptionalExt, Options, SetnxLocker, Target};
 use test_cluster::logins;
 pub(crate) use test_cluster::{
     Behaviour::{Delay, Pass, Stall},

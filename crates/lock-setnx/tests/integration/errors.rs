@@ -167,7 +167,7 @@ async fn wrong_credentials_and_missing_permissions_are_explained() -> Result<()>
     for missing in ["append", "zadd", "zscore"] {
         let locks = connect(with_user(&redis, &["-script", &format!("-{missing}")])?, long_ttl()).await?;
         let guard = locks.lock(KEY).await?;
-        ensure!(locks.try_lock(KEY).await?.is_none());
+        ensure!(locks.try_lock(KEY).await.optional()?.is_none());
         assert_rejected(locks.lock(KEY).await, ErrorKind::Auth, &missing.to_uppercase());
         guard.release().await?;
         locks.lock(KEY).await?.release().await?;
@@ -225,9 +225,9 @@ async fn data_of_other_applications_is_not_overwritten() -> Result<()> {
     for foreign in ["", "paid", "7", &owner, "{\"order\": 42, \"paid\": \"yes\"}: so"] {
         redis.command(&["SET", NAME, foreign])?;
         for result in [
-            locks.try_lock(KEY).await.map(drop),
+            locks.try_lock(KEY).await.optional().map(drop),
             locks.lock(KEY).await.map(drop),
-            locks.inspect(KEY).await.map(drop),
+            locks.holder(KEY).await.map(drop),
         ] {
             assert_rejected(result, ErrorKind::UnsafeConfig, "another application");
         }

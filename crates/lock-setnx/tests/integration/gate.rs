@@ -17,7 +17,7 @@ const UNCONFIRMED: &str = "cannot confirm that the server is still the primary";
 
 /// Acquires and releases a free key, without waiting for a pause.
 async fn cycle(locks: &SetnxLocker, key: &str) -> lock_setnx::Result<()> {
-    locks.try_lock_for(key, Duration::ZERO).await?.expect("the key is free").release().await
+    locks.lock_timeout(key, Duration::ZERO).await.expect("the key is free").release().await
 }
 
 /// Checks that the server grants nothing because of a pause, and returns that error.
@@ -57,17 +57,13 @@ async fn try_lock_waits_after_a_flush_until_a_partitioned_holder_has_stopped() -
     redis.command(&["FLUSHALL"])?;
     let (run, permits) = (Run::named("1"), locks.permits("pool", 100));
     let first = async { locks.try_lock(KEY).await.inspect(|_| assert!(!old.is_held(), "two holders")) };
-    let (new, reader, permit, _) = tokio::try_join!(
+    let (new, ..) = tokio::try_join!(
         first,
         locks.try_lock_shared("shared"),
         permits.try_acquire(),
         locks.once("job", &run)
     )?;
-    ensure!(
-        reader.is_some()
-            && permit.is_some()
-            && new.context("no holder")?.fencing_token() > old.fencing_token()
-    );
+    ensure!(new.fencing_token() > old.fencing_token());
     let logged = log::warnings_containing(&redis.address().to_string()).concat();
     ensure!(
         logged.contains("waiting for the server's recovery pause") && logged.contains("lost its data"),
@@ -84,9 +80,9 @@ async fn timed_calls_report_the_pause_and_only_a_client_that_opts_out_skips_it()
     cycle(&opted_out, KEY).await?;
     let (timeout, permits) = (Duration::from_millis(100), locks.permits("pool", 100));
     for error in [
-        locks.try_lock_for(KEY, timeout).await.unwrap_err(),
-        locks.try_lock_shared_for(KEY, timeout).await.unwrap_err(),
-        permits.try_acquire_for(timeout).await.unwrap_err(),
+        locks.lock_timeout(KEY, timeout).await.optional().unwrap_err(),
+        locks.lock_shared_timeout(KEY, timeout).await.optional().unwrap_err(),
+        permits.acquire_timeout(timeout).await.optional().unwrap_err(),
     ] {
         ensure!(
             error.is_recovery_pause() && error.is_transient() && error.retry_after() > Some(HOUR / 2),

@@ -44,7 +44,7 @@ async fn a_late_notification_does_not_lengthen_the_lease() -> Result<()> {
     time::sleep(Duration::from_millis(300)).await;
     proxy.set(ToClient, Pass);
     let next = served(waiter).await;
-    let stored = locks.inspect(KEY).await?.context("the key is held")?.free_in;
+    let stored = locks.holder(KEY).await?.and_then(|holder| holder.free_in).context("the key is held")?;
     let valid = next.remaining();
     ensure!(valid <= stored, "valid for {valid:?}, but stored for {stored:?}");
     Ok(next.release().await?)

@@ -35,12 +35,12 @@ async fn the_last_free_permit_is_found_page_by_page() -> Result<()> {
     assert_eq!(locks.capabilities().max_permits, 10_000);
     occupy(&redis, &locks, name, 9_999)?;
     let before = redis.calls("evalsha")?;
-    let permit = locks.permits(name, 10_000).try_acquire().await?.context("one permit is free")?;
+    let permit = locks.permits(name, 10_000).try_acquire().await.context("one permit is free")?;
     assert_eq!(permit.slot(), 9_999);
     assert_eq!(redis.calls("evalsha")? - before, 11, "ten pages and one lock");
     permit.release().await?;
     // Dropping the permit would send another request.
-    let _permit = locks.permits(name, 10_000).try_acquire().await?.context("the permit was released")?;
+    let _permit = locks.permits(name, 10_000).try_acquire().await.context("the permit was released")?;
     assert_eq!(redis.calls("evalsha")? - before, 14, "a released permit is found without a scan");
     Ok(())
 }
@@ -50,11 +50,11 @@ async fn refusals_share_the_scan_of_a_large_semaphore() -> Result<()> {
     let redis = Redis::start()?;
     let locks = connect(redis.address(), long_ttl()).await?;
     occupy(&redis, &locks, "gpu", 1_000)?;
-    ensure!(locks.permits("gpu", 1_000).try_acquire().await?.is_none());
+    ensure!(locks.permits("gpu", 1_000).try_acquire().await.optional()?.is_none());
     // Keeps the result of that scan from expiring on a slow machine.
     redis.command(&["SET", "lock:{permits}#scanned:gpu#permit", "1000"])?;
     let before = redis.calls("exists")?;
-    ensure!(locks.permits("gpu", 1_000).try_acquire().await?.is_none());
+    ensure!(locks.permits("gpu", 1_000).try_acquire().await.optional()?.is_none());
     assert_eq!(redis.calls("exists")? - before, 1, "only the queue is checked");
     Ok(())
 }

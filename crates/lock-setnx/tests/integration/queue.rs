@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, iter};
 
-use lock_core::{Evict, Identity, backend::with_background};
+use lock_core::{Evict, backend::with_background, inspect::Identity};
 use tokio::{
     runtime::{self, Runtime},
     sync::mpsc,
@@ -157,10 +157,10 @@ async fn try_lock_does_not_overtake_waiters() -> Result<()> {
     wait_for_queue_len(&redis, 1).await;
     // Simulate an expired lease, of which the waiter isn't notified.
     redis.command(&["DEL", NAME])?;
-    ensure!(others.try_lock(KEY).await?.is_none(), "a waiter is next");
+    ensure!(others.try_lock(KEY).await.optional()?.is_none(), "a waiter is next");
     // The failed attempt has notified the waiter.
     served(waiter).await.release().await?;
-    ensure!(others.try_lock(KEY).await?.is_some(), "there are no more waiters");
+    ensure!(others.try_lock(KEY).await.optional()?.is_some(), "there are no more waiters");
     Ok(())
 }
 
@@ -193,7 +193,7 @@ async fn abandoned_queue_expires() -> Result<()> {
         Ok(redis.command(&["TIME"])?.texts()[0].parse::<u64>()? > expiry / 1000)
     })
     .await;
-    locks.try_lock(KEY).await?.expect("the key is free").release().await?;
+    locks.try_lock(KEY).await.expect("the key is free").release().await?;
     let fence = redis.command(&["GET", FENCE])?.text();
     ensure!(fence.parse::<u64>().is_ok(), "{fence}");
     Ok(())

@@ -19,7 +19,7 @@ pub(crate) async fn assert_shares_locks(locks: &AnyLocker, redis: &Redis) -> Res
     ensure!(!they_acquire()?);
     guard.verify().await?;
     guard.release().await?;
-    ensure!(they_acquire()? && locks.try_lock(name).await?.is_none());
+    ensure!(they_acquire()? && locks.try_lock(name).await.optional()?.is_none());
     let waiter = wait(locks, name);
     redis.command(&["PEXPIRE", name, "50"])?;
     Ok(served(waiter).await.release().await?)
@@ -84,7 +84,7 @@ async fn lost_responses_and_cancelled_acquires_leave_the_key_free() -> Result<()
     let proxy = Proxy::start(redis.address())?;
     let locks = connect_both(&redis, proxy.address(), long_ttl()).await?;
     proxy.drop_next_reply();
-    let guard = locks.try_lock(KEY).await?.context("the retry finds its own value")?;
+    let guard = locks.try_lock(KEY).await.context("the retry finds its own value")?;
     proxy.drop_next_reply();
     assert_rejected(guard.release().await, ErrorKind::Unavailable, "the lock is released");
     assert_eq!(proxy.connections(), 3);

@@ -59,7 +59,7 @@ async fn demoted_primary_fails_all_requests() -> Result<()> {
     for result in [
         guard.verify().await,
         others.lock_timeout(KEY, scaled(Duration::from_secs(1))).await.map(drop),
-        locks.try_lock(KEY).await.map(drop),
+        locks.try_lock(KEY).await.optional().map(drop),
         others.last_run(KEY).await.map(drop),
     ] {
         assert_rejected(result, ErrorKind::Unavailable, "replica");
@@ -90,7 +90,7 @@ async fn notifications_follow_a_failover() -> Result<()> {
             proxy.retarget(new.address());
             // The connections to the old server stay open.
             old.follow(new.port())?;
-            others.try_lock("another").await?.context("the key is free")?.release().await?;
+            others.try_lock("another").await.context("the key is free")?.release().await?;
         }
         becomes("a subscriber on the new primary", true, || {
             Ok(!new.command(&["PUBSUB", "CHANNELS", "lock:#*"])?.texts().is_empty())
@@ -285,7 +285,7 @@ async fn release_works_when_the_server_is_out_of_memory() -> Result<()> {
     guard.release().await?;
     // Acquiring a reserved key needs no more memory. Another waiter can't be queued, and times out normally.
     let guard = served(waiter).await;
-    ensure!(locks.try_lock_for(KEY, Duration::from_millis(50)).await?.is_none());
+    ensure!(locks.lock_timeout(KEY, Duration::from_millis(50)).await.optional()?.is_none());
     guard.release().await?;
     wait_until_deleted(&redis, &[NAME, QUEUE]).await;
     redis.command(&["CONFIG", "SET", "maxmemory", "0"])?;

@@ -1,7 +1,10 @@
 //! The behavior of shared locks that depends on how Redis stores a group of readers.
 
 use lock_core::backend::with_background;
-use lock_setnx::{Evict, Identity, LockHolder};
+use lock_setnx::{
+    Evict,
+    inspect::{Identity, LockHolder},
+};
 use tokio::runtime::Handle;
 
 use crate::common::*;
@@ -40,11 +43,11 @@ async fn a_writer_that_is_gone_does_not_block_readers() -> Result<()> {
     let _first = locks.lock_shared(KEY).await?;
     queue_unresponsive_writer(&redis, "!lock:#killed")?;
     ensure!(
-        locks.try_lock_shared(KEY).await?.is_some(),
+        locks.try_lock_shared(KEY).await.optional()?.is_some(),
         "a writer without a subscription is dropped immediately"
     );
     queue_unresponsive_writer(&redis, "?lock:#frozen")?;
-    ensure!(locks.try_lock_shared(KEY).await?.is_none(), "the writer may still respond");
+    ensure!(locks.try_lock_shared(KEY).await.optional()?.is_none(), "the writer may still respond");
     soon("the probe to expire", locks.lock_shared(KEY)).await?.release().await?;
     wait_until_deleted(&redis, &[QUEUE]).await;
     Ok(())
@@ -97,7 +100,7 @@ async fn an_evicted_group_is_freed_by_its_last_reader() -> Result<()> {
     let seen: LockHolder = holder(&locks).await?;
     ensure!(seen.readers == Some(2) && seen.identity.is_some(), "{seen:?}");
     ensure!(locks.evict(&seen, Evict::ToldFirst, Identity::here("ann")).await?);
-    ensure!(locks.try_lock_shared(KEY).await?.is_none(), "a reader has joined an evicted group");
+    ensure!(locks.try_lock_shared(KEY).await.optional()?.is_none(), "a reader has joined an evicted group");
     assert_rejected(first.release().await, ErrorKind::Lost, "");
     let seen: LockHolder = holder(&locks).await?;
     assert_eq!((seen.is_evicted, seen.readers, seen.fencing_token), (true, Some(1), second.fencing_token()));

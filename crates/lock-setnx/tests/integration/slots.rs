@@ -35,7 +35,7 @@ async fn change_marker(locks: &SetnxLocker, from: &str, to: &str) -> Result<bool
 
 /// Asserts that an acquire fails because the slot is not open, and returns the marker in the error.
 async fn rejecting_marker(locks: &SetnxLocker) -> Result<Option<Marker>> {
-    let error = locks.try_lock(KEY).await.expect_err("the slot is not open");
+    let error = locks.try_lock(KEY).await.optional().expect_err("the slot is not open");
     ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
     Ok(NotOpen::of(&error).expect("the cause is `NotOpen`").marker.clone())
 }

@@ -13,7 +13,8 @@ async fn calls_with_several_round_trips_succeed() -> Result<()> {
     proxy.set(ToClient, Delay(LATENCY));
     let locks = connect(format!("clerk:secret@{}/1", proxy.address()), Options::default()).await?;
     time::sleep(11 * LATENCY).await; // why: the connection is idle after one TTL
-    let guard = locks.try_lock(KEY).await.context("an idle connection")?.context("the key is free")?;
+    let guard =
+        locks.try_lock(KEY).await.optional().context("an idle connection")?.context("the key is free")?;
     ensure!(locks.holder(KEY).await.context("a listing")?.is_some());
     proxy.reset_all();
     guard.verify().await.context("a new connection")?;

@@ -20,13 +20,13 @@ async fn readers_share_a_key_with_old_readers_and_exclude_old_writers() -> Resul
     let redis = Redis::start()?;
     let (old, both, _) = clients(&redis).await?;
     let reader = both.lock_shared(KEY).await?;
-    assert!(old.try_lock(OLD_KEY).await?.is_none());
-    let old_reader = old.try_lock_shared(OLD_KEY).await?.context("readers share the key")?;
+    assert!(old.try_lock(OLD_KEY).await.optional()?.is_none());
+    let old_reader = old.try_lock_shared(OLD_KEY).await.context("readers share the key")?;
     reader.release().await?;
-    assert!(both.try_lock(KEY).await?.is_none());
+    assert!(both.try_lock(KEY).await.optional()?.is_none());
     old_reader.release().await?;
     let _writer = old.lock(OLD_KEY).await?;
-    assert!(both.try_lock_shared(KEY).await?.is_none());
+    assert!(both.try_lock_shared(KEY).await.optional()?.is_none());
     Ok(())
 }
 
@@ -36,7 +36,7 @@ async fn a_semaphore_counts_the_old_holders() -> Result<()> {
     let (old, both, _) = clients(&redis).await?;
     let (old, both) = (old.permits(OLD_KEY, 2), both.permits(KEY, 2));
     let (first, _second) = (old.acquire().await?, both.acquire().await?);
-    assert!(old.try_acquire().await?.is_none() && both.try_acquire().await?.is_none());
+    assert!(old.try_acquire().await.optional()?.is_none() && both.try_acquire().await.optional()?.is_none());
     let slot = first.slot();
     let (next, ()) = soon("the permit", async { tokio::try_join!(both.acquire(), first.release()) }).await?;
     assert_eq!(next.slot(), slot);

@@ -15,7 +15,7 @@ async fn each_step_costs_one_request() -> Result<()> {
         let before = proxy.requests();
         let guard = locks.lock(KEY).await?;
         assert_eq!(proxy.requests() - before, 1, "an acquire");
-        ensure!(locks.try_lock(KEY).await?.is_none());
+        ensure!(locks.try_lock(KEY).await.optional()?.is_none());
         guard.release().await?;
         assert_eq!(proxy.requests() - before, 3, "an acquire, a failed attempt and a release");
     }
@@ -23,7 +23,7 @@ async fn each_step_costs_one_request() -> Result<()> {
     let before = proxy.requests();
     // Under contention, a failed attempt costs only its own request.
     for _ in 0..3 {
-        ensure!(locks.try_lock_for(KEY, Duration::ZERO).await?.is_none());
+        ensure!(locks.lock_timeout(KEY, Duration::ZERO).await.optional()?.is_none());
     }
     // Closing waits for any pending cleanups.
     locks.close().await;
@@ -39,7 +39,7 @@ async fn only_awaited_releases_are_published() -> Result<()> {
     let before = redis.calls("publish")?;
     for timeout in [0, 50] {
         let guard = locks.lock(KEY).await?;
-        ensure!(locks.try_lock_for(KEY, Duration::from_millis(timeout)).await?.is_none());
+        ensure!(locks.lock_timeout(KEY, Duration::from_millis(timeout)).await.optional()?.is_none());
         wait_for_queue_len(&redis, 0).await;
         guard.release().await?;
         assert_eq!(redis.calls("publish")?, before, "a waiter that timed out must not be notified");
@@ -86,9 +86,9 @@ async fn key_without_a_ttl_is_not_polled() -> Result<()> {
     let locks = connect(redis.address(), long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
     redis.command(&["PERSIST", NAME])?;
-    assert_eq!(locks.inspect(KEY).await?.expect("the key is held").free_in, Duration::MAX);
+    assert_eq!(locks.holder(KEY).await?.expect("the key is held").free_in, None);
     let before = redis.calls("evalsha")?;
-    ensure!(locks.try_lock_for(KEY, Duration::from_millis(500)).await?.is_none());
+    ensure!(locks.lock_timeout(KEY, Duration::from_millis(500)).await.optional()?.is_none());
     let requests = redis.calls("evalsha")? - before;
     ensure!(requests <= 4, "{requests} requests in half a second, including the cleanup");
     Ok(guard.release().await?)

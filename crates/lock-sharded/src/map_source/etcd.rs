@@ -52,7 +52,7 @@ impl MapKey {
 /// Reads the files in a query that [`Target`] has validated and normalized.
 #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
 fn read_tls_files(query: &str) -> Result<lock_etcd::etcd_client::TlsOptions, Error> {
-    use lock_core::{__private::parse_query, backend::read_pem};
+    use lock_core::__private::{parse_query, read_pem};
     use lock_etcd::etcd_client::{Certificate, Identity, TlsOptions};
 
     let [ca, cert, key] = parse_query(query, ["ca", "cert", "key"])?.map(|path| path.map(read_pem));

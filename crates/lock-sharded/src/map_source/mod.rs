@@ -221,7 +221,7 @@ impl MapSource {
         cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Error {
         let mut message = format!("cannot {operation} the shard map in {self:?}");
-        lock_core::backend::note_paused_time(&mut message);
+        lock_core::__private::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message).with_source(cause)
     }
 }

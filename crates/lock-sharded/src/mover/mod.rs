@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt, future::join_all};
 use lock_core::{
-    AnyLocker, Error, ErrorKind, LockGuard, Options, Result,
+    AnyLocker, Error, ErrorKind, LockGuard, OptionalExt, Options, Result,
     movable::{ClusterName, Epoch, Marker, Slot},
 };
 use tokio::{sync::Mutex, time};
@@ -113,6 +113,7 @@ impl Mover {
     /// Stops every migration before `step`, as if the mover had been killed there. To rehearse a migration, stop
     /// before [`Step::Seal`], and then [abort](Self::abort) it. From then until [`Step::Open`] has run, no key in the
     /// slot can be acquired.
+    #[doc(hidden)]
     #[must_use]
     pub fn stopping_before(mut self, step: Step) -> Self {
         self.stop_before = Some(step);
@@ -199,7 +200,7 @@ impl Mover {
         let locker = locks[at].clone();
         drop(locks);
         let timeout = options.check()?.ttl() * 2;
-        locker.try_lock_for(&format!("move/{slot}"), timeout).await?.ok_or_else(|| {
+        locker.lock_timeout(&format!("move/{slot}"), timeout).await.optional()?.ok_or_else(|| {
             let message = format!("another process is already migrating slot {slot}");
             Error::new(ErrorKind::Unavailable, message).without_effect()
         })

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{Capabilities, Scope, TokenOrder, Waiting};
+use lock_core::inspect::{Capabilities, Scope, TokenOrder, Waiting};
 use lock_sharded::{AnyLocker, Key, Mover, Options, ShardMap, ShardedLocker, Slot};
 use test_cluster::{
     given::{self, Front},

@@ -5,7 +5,10 @@ use std::{fs, process::ExitCode, time::Duration};
 use anyhow::{Context, Result};
 use lock_any::Address;
 use lock_conformance::{Data, Fixture, eventually, run};
-use lock_core::{AnyLocker, Capabilities, Evict, Identity, Key, Options, Permit, Scope};
+use lock_core::{
+    AnyLocker, Evict, Key, Options, Permit,
+    inspect::{Capabilities, Identity, Scope},
+};
 use lock_etcd::EtcdLocker;
 use lock_file::FileLocker;
 use lock_setnx::SetnxLocker;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use lock_core::HolderPage;
+use lock_core::inspect::HolderPage;
 use lock_sharded::{ShardedLocker, Step};
 
 use crate::{

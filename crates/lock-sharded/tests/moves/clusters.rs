@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use lock_any::Address;
 use lock_conformance::{assert_rejected, log};
 use lock_etcd::etcd_client::{Client, GetOptions};
-use lock_sharded::{ErrorKind, Mover, ShardMap, ShardedLocker};
+use lock_sharded::{ErrorKind, Mover, OptionalExt, ShardMap, ShardedLocker};
 use test_cluster::{Etcd, Redis, ZooKeeper};
 use tokio::{task::block_in_place, time};
 
@@ -135,10 +135,10 @@ async fn unmigrated_slots_need_no_extra_requests() -> Result<()> {
         let options = || options().with_ttl(Duration::from_secs(600));
         let _held = ShardedLocker::connect(map.clone(), options()).await?.lock("orders/42").await?;
         let other = ShardedLocker::connect(map, options()).await?;
-        ensure!(other.try_lock("orders/42").await?.is_none());
+        ensure!(other.try_lock("orders/42").await.optional()?.is_none());
         let before = requests()?;
         for _ in 0..ATTEMPTS {
-            ensure!(other.try_lock("orders/42").await?.is_none());
+            ensure!(other.try_lock("orders/42").await.optional()?.is_none());
         }
         let request_count = requests()? - before;
         ensure!(

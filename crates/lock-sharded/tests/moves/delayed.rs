@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use lock_conformance::becomes;
-use lock_sharded::{ShardedLocker, Step};
+use lock_sharded::{OptionalExt, ShardedLocker, Step};
 use test_cluster::{Redis, resp::Value};
 
 use crate::{
@@ -65,6 +65,6 @@ async fn check(kind: Kind, tag: &str) -> Result<()> {
     );
     deployment.move_to("a").await?;
     deliver()?;
-    ensure!(deployment.locker().await?.try_lock(HELD).await?.is_none(), "a held key was granted");
+    ensure!(deployment.locker().await?.try_lock(HELD).await.optional()?.is_none(), "a held key was granted");
     assert_held(&guard).await
 }

@@ -6,7 +6,9 @@ use anyhow::{Context, Result, ensure};
 use lock_any::Address;
 use lock_conformance::{assert_rejected, format::assert_documented};
 use lock_core::backend::{BootInstant, with_background};
-use lock_sharded::{Epoch, ErrorKind, LossReason, Mover, Options, ShardMap, ShardedLocker, Step};
+use lock_sharded::{
+    Epoch, ErrorKind, LossReason, Mover, OptionalExt, Options, ShardMap, ShardedLocker, Step,
+};
 use rand::RngExt;
 use test_cluster::{Behaviour, Direction, Proxy, Redis, logins, scaled};
 use tokio::{
@@ -27,6 +29,7 @@ tests! {
     held_locks_migrate_from_redis_to_redlock
     held_locks_migrate_from_redlock_to_etcd
     max_hold_does_not_restart_or_limit_the_mover
+    limit_hold_survives_a_migration
     a_waiter_follows_its_slot
     waiter_deletes_the_copy_of_a_crashed_holder
     unresponsive_cluster_only_delays_a_migration
@@ -101,7 +104,7 @@ async fn held_lock_survives_migrations(old: Kind, new: Kind) -> Result<()> {
     contenders.wait_for_acquires(20).await;
     assert_held(&guard).await?;
     ensure!(guard.fencing_token() == token, "the lock's fencing token changed");
-    ensure!(other.try_lock(HELD).await?.is_none(), "the held lock was granted to another client");
+    ensure!(other.try_lock(HELD).await.optional()?.is_none(), "the held lock was granted to another client");
     guard.release().await?;
     ensure!(Epoch::of(other.lock(HELD).await?.fencing_token()) > Epoch::of(token));
     let holds = contenders.check().await?;
@@ -127,6 +130,19 @@ async fn max_hold_does_not_restart_or_limit_the_mover() -> Result<()> {
     let until_limit = deadline.since(BootInstant::now());
     ensure!(guard.remaining() <= until_limit, "the limit is in {until_limit:?}: {guard:?}");
     ensure!(matches!(guard.loss_reason(), None | Some(LossReason::MaxHold)), "the migration lost the lock");
+    Ok(())
+}
+
+/// A migrated lock keeps the limit that was set on its guard.
+async fn limit_hold_survives_a_migration() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Redis]).await?;
+    let guard = deployment.locker().await?.lock(HELD).await?;
+    let limit = TTL.get() * 3 / 4;
+    guard.limit_hold(limit)?;
+    let deadline = BootInstant::now().after(limit);
+    deployment.move_to("b").await?;
+    let until_limit = deadline.since(BootInstant::now());
+    ensure!(guard.remaining() <= until_limit, "the limit is in {until_limit:?}: {guard:?}");
     Ok(())
 }
 
@@ -179,7 +195,7 @@ async fn unresponsive_cluster_only_delays_a_migration() -> Result<()> {
     let error =
         deployment.mover().await?.resume(deployment.slot, &()).await.expect_err("the new cluster is paused");
     ensure!(error.is_transient(), "{error}");
-    let error = locks.try_lock(OTHER).await.expect_err("the slot is not open on any cluster");
+    let error = locks.try_lock(OTHER).await.optional().expect_err("the slot is not open on any cluster");
     ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
     assert_held(&guard).await?;
     block_in_place(|| deployment.clusters[1].resume())?;
@@ -227,7 +243,7 @@ async fn stale_copy_does_not_block_try_lock() -> Result<()> {
 
     let before = old.bytes(Direction::ToServer);
     old.set(Direction::ToServer, Behaviour::Stall);
-    let attempt = spawn(async move { other.try_lock(HELD).await });
+    let attempt = spawn(async move { other.try_lock(HELD).await.optional() });
     while old.bytes(Direction::ToServer) == before {
         time::sleep(Duration::from_millis(1)).await; // why: polls the loop condition
     }
@@ -259,7 +275,7 @@ async fn release_waits_for_an_adoption_in_flight() -> Result<()> {
         release.await??;
     }
     ensure!(
-        deployment.locker().await?.try_lock(HELD).await?.is_some(),
+        deployment.locker().await?.try_lock(HELD).await.optional()?.is_some(),
         "try_lock did not acquire a free key"
     );
     Ok(())

@@ -4,7 +4,7 @@ use std::{process::Output, time::Duration};
 
 use anyhow::{Result, ensure};
 use lock_conformance::{HANG_TIMEOUT, assert_rejected, eventually};
-use lock_sharded::{Epoch, ErrorKind, Mover, ShardMap, ShardedLocker, Step};
+use lock_sharded::{Epoch, ErrorKind, Mover, OptionalExt, ShardMap, ShardedLocker, Step};
 use tokio::task::block_in_place;
 
 use crate::{
@@ -67,7 +67,7 @@ async fn slot_can_be_forced_back_if_the_new_cluster_is_gone() -> Result<()> {
     let epoch = deployment.force("a").await?;
     let locks = deployment.locker().await?;
     ensure!(Epoch::of(locks.lock(OTHER).await?.fencing_token()) == epoch);
-    ensure!(locks.try_lock(HELD).await?.is_none(), "the lock should be held");
+    ensure!(locks.try_lock(HELD).await.optional()?.is_none(), "the lock should be held");
     assert_held(&guard).await
 }
 
@@ -81,7 +81,7 @@ async fn copies_are_freed_if_the_old_cluster_is_gone() -> Result<()> {
     let token = guard.fencing_token();
     drop(guard);
     let locks = deployment.locker().await?;
-    ensure!(locks.try_lock(HELD).await?.is_none(), "the copy should block the key");
+    ensure!(locks.try_lock(HELD).await.optional()?.is_none(), "the copy should block the key");
     deployment.force("b").await?;
     ensure!(locks.lock(HELD).await?.fencing_token() > token);
     Ok(())

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use lock_conformance::assert_rejected;
 use lock_setnx::SetnxLocker;
-use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, ShardedLocker, Step};
+use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, OptionalExt, ShardMap, ShardedLocker, Step};
 use tokio::{
     runtime::Handle,
     task::{block_in_place, spawn},
@@ -222,7 +222,7 @@ async fn slot_can_be_forced_back_if_the_copies_are_lost() -> Result<()> {
     ensure!(error.contains("1 held locks"), "{error}");
     let epoch = deployment.force("a").await?;
     assert_held(&guard).await?;
-    ensure!(other.try_lock(HELD).await?.is_none(), "the lock should be held");
+    ensure!(other.try_lock(HELD).await.optional()?.is_none(), "the lock should be held");
     ensure!(Epoch::of(other.lock(OTHER).await?.fencing_token()) == epoch);
     deployment.move_to("b").await?;
     assert_held(&guard).await?;
@@ -284,9 +284,9 @@ async fn stale_map_does_not_reroute_to_a_dead_cluster() -> Result<()> {
     deployment.move_to("b").await?;
     locks.lock(HELD).await?.release().await?;
     block_in_place(|| deployment.clusters[1].pause())?;
-    ensure!(locks.try_lock(OTHER).await.is_err(), "the old cluster should only redirect");
+    ensure!(locks.try_lock(OTHER).await.optional().is_err(), "the old cluster should only redirect");
     block_in_place(|| deployment.clusters[0].pause())?;
-    ensure!(locks.try_lock(OTHER).await.is_err(), "both clusters should be unresponsive");
+    ensure!(locks.try_lock(OTHER).await.optional().is_err(), "both clusters should be unresponsive");
     block_in_place(|| deployment.clusters[1].resume())?;
     Ok(locks.lock(HELD).await?.release().await?)
 }

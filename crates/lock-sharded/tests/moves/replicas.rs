@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
-use lock_sharded::{Key, Mover, ShardMap, ShardedLocker, Slot, Step};
+use lock_sharded::{Key, Mover, OptionalExt, ShardMap, ShardedLocker, Slot, Step};
 use test_cluster::{Behaviour, Direction, Front, Persistence, Proxy, Redis, eventually, scaled};
 
 use crate::deployment::{BeforeStep, HELD, assert_held, options, tests};
@@ -72,7 +72,7 @@ async fn promoted_replica_does_not_grant_locks_in_a_migrated_slot() -> Result<()
         old.fail_over()?;
         old.assert_replica_marker("open 0")?;
         for _ in 0..3 {
-            let granted = matches!(contender.try_lock(HELD).await, Ok(Some(_)));
+            let granted = matches!(contender.try_lock(HELD).await.optional(), Ok(Some(_)));
             ensure!(!granted, "two clusters granted the same key");
         }
         assert_held(&guard).await?;
@@ -98,6 +98,6 @@ async fn a_slot_is_not_opened_on_a_replica() -> Result<()> {
     let result = mover.resume(slot, &BeforeStep(Step::Open, move || redis.fail_over())).await;
     ensure!(result.is_err(), "the slot was opened without the copies of its held locks");
     let contender = ShardedLocker::connect(map, options()).await?;
-    ensure!(!matches!(contender.try_lock(HELD).await, Ok(Some(_))), "the lock should be held");
+    ensure!(!matches!(contender.try_lock(HELD).await.optional(), Ok(Some(_))), "the lock should be held");
     assert_held(&guard).await
 }

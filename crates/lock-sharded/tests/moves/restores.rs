@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::{HANG_TIMEOUT, assert_paused, assert_rejected, eventually, soon};
-use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, ShardedLocker, Step};
+use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, OptionalExt, ShardMap, ShardedLocker, Step};
 use tempfile::TempDir;
 use test_cluster::Redis;
 use tokio::{
@@ -96,7 +96,7 @@ async fn migration_under_load_survives_kills_and_a_restore() -> Result<()> {
 
     backup.restore()?;
     let late = ShardedLocker::connect(old_map, options()).await?;
-    ensure!(late.try_lock(HELD).await?.is_none(), "the restored cluster granted a held key");
+    ensure!(late.try_lock(HELD).await.optional()?.is_none(), "the restored cluster granted a held key");
     contenders.add(late);
     contenders.wait_for_acquires(20).await;
     assert_held(&guard).await?;

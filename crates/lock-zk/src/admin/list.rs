@@ -7,7 +7,10 @@
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
-use lock_core::{HolderPage, Key, LockHolder, Result};
+use lock_core::{
+    Key, Result,
+    inspect::{HolderPage, LockHolder},
+};
 use zookeeper_client::Client;
 
 use crate::{

@@ -3,9 +3,9 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use lock_core::{
-    __private::Progress,
+    __private::{Progress, on_timeout_restart},
     Result,
-    backend::{SharedAttempt, on_timeout_restart},
+    backend::SharedAttempt,
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time::Instant};

@@ -44,7 +44,7 @@ pub(crate) struct Ensemble {
     acl: Option<Vec<Acl>>,
     pub(crate) identities: Identities,
     #[cfg(feature = "tls")]
-    certificates: lock_core::backend::TlsReloader<zookeeper_client::TlsOptions>,
+    certificates: lock_core::__private::TlsReloader<zookeeper_client::TlsOptions>,
     timing: LeaseTiming,
     /// Four ticks if the TTL is shorter than that, and otherwise zero.
     safe_timeout: Mutex<Duration>,
@@ -79,7 +79,7 @@ impl Ensemble {
             acl: target.acl.as_deref().map(acl::parse).transpose()?,
             identities: Identities::default(),
             #[cfg(feature = "tls")]
-            certificates: lock_core::backend::TlsReloader::default(),
+            certificates: lock_core::__private::TlsReloader::default(),
             target,
             timing,
             safe_timeout: Mutex::default(),

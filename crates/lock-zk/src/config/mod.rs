@@ -7,7 +7,7 @@ pub(crate) mod tls;
 
 use std::fmt;
 
-use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, CredentialProvider, Error, ErrorKind, Result};
 
 /// The servers of a ZooKeeper ensemble, and the settings for connecting to them.
 ///

@@ -6,8 +6,8 @@ use std::{
 };
 
 use lock_core::{
+    __private::{read_pem, unusable_tls_file},
     Error, ErrorKind, Result,
-    backend::{read_pem, unusable_tls_file},
 };
 use rustls::{
     ClientConfig, RootCertStore,

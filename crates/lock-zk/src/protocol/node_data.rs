@@ -17,7 +17,7 @@ pub(crate) fn parse_ttl(data: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use lock_core::Identity;
+    use lock_core::inspect::Identity;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::backend::{BootInstant, ExpiringMap};
+use lock_core::{__private::ExpiringMap, backend::BootInstant};
 use parking_lot::Mutex;
 
 /// How long a queue counts as recently used. Servers check for empty queues once a minute.

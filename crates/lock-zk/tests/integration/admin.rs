@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use lock_core::backend::LockerContext;
 use lock_zk::lock_core::{
-    Evict, Identity, Key, LockHolder,
+    Evict, Key,
+    inspect::{Identity, LockHolder},
     movable::{Epoch, Marker, MovableBackend, Slot, SlotStore},
 };
 
@@ -92,7 +93,7 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
     ensure!(!later.is_finished(), "the second reader may still be using the lock");
     ensure!(locks.evict(&seen, Evict::AtOnce, Identity::here("ann")).await?);
     served(later).await.release().await?;
-    ensure!(locks.try_lock(KEY).await?.is_some(), "a placeholder is left");
+    ensure!(locks.try_lock(KEY).await.optional()?.is_some(), "a placeholder is left");
     Ok(())
 }
 

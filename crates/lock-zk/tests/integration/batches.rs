@@ -118,7 +118,8 @@ async fn batched_acquires_get_correct_tokens_and_detect_holders() -> Result<()> 
         let contender = locker(zookeeper.address(), LONG_TTL).await?;
         let operator = operator(&zookeeper).await?;
         let _held = contender.lock("orders150").await?;
-        let attempts = async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await)).await?) };
+        let attempts =
+            async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await.optional())).await?) };
         let (guards, count) = count_transactions(&zookeeper, attempts).await?;
         ensure!(count < i64::try_from(CLAIMS / 4)?, "{count} transactions with {acl}");
         for (key, guard) in keys().zip(guards) {
@@ -141,8 +142,8 @@ async fn concurrent_claims_share_the_listings_of_a_long_queue() -> Result<()> {
     let padding = format!("{QUEUE}/{}", "x".repeat(LISTING_BYTES));
     operator(&zookeeper).await?.mkdir(&padding, &persistent()).await?;
     let attempts = async { Ok(try_join_all((0..CLAIMS).map(|_| locks.try_lock_shared(KEY))).await?) };
-    let (guards, _) = count_transactions(&zookeeper, attempts).await?;
-    ensure!(guards.iter().all(Option::is_some), "readers don't exclude each other");
+    let _guards =
+        count_transactions(&zookeeper, attempts).await.context("readers don't exclude each other")?;
     let listings = usize::try_from(proxy.bytes(ToClient))? / LISTING_BYTES;
     ensure!(listings < CLAIMS / 4, "{listings} listings for {CLAIMS} claims");
     Ok(())

@@ -9,7 +9,7 @@ pub(crate) use lock_conformance::{
     HANG_TIMEOUT, assert_handoff, assert_rejected, becomes, do_run, eventually, log, served, soon, wait,
 };
 pub(crate) use lock_core::backend::with_background;
-pub(crate) use lock_zk::{ErrorKind, LockGuard, Options, Target, ZkLocker};
+pub(crate) use lock_zk::{ErrorKind, LockGuard, OptionalExt, Options, Target, ZkLocker};
 pub(crate) use test_cluster::{
     Behaviour::{Delay, Pass, Stall},
     Direction::{ToClient, ToServer},

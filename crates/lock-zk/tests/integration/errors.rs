@@ -121,7 +121,7 @@ async fn equivalent_connection_strings_share_their_locks() -> Result<()> {
     ] {
         let locks =
             ZkLocker::connect(&*address, Options::default()).await.with_context(|| address.clone())?;
-        let result = locks.try_lock(KEY).await.with_context(|| address.clone())?;
+        let result = locks.try_lock(KEY).await.optional().with_context(|| address.clone())?;
         ensure!(result.is_none(), "{address:?} leads to another lock");
     }
     // A plain `?` is part of the chroot.
@@ -134,7 +134,7 @@ async fn equivalent_connection_strings_share_their_locks() -> Result<()> {
     plain.lock(KEY).await?.release().await?;
     let options = Options::default().with_prefix("app/lock");
     let same = ZkLocker::connect(&*zookeeper.address().to_string(), options).await?;
-    ensure!(same.try_lock(KEY).await?.is_none());
+    ensure!(same.try_lock(KEY).await.optional()?.is_none());
     Ok(guard.release().await?)
 }
 
@@ -228,7 +228,7 @@ async fn nodes_are_only_accessible_to_their_user() -> Result<()> {
         );
         assert_rejected(soon("an unauthorized lock", unauthorized.lock(KEY)).await, ErrorKind::Auth, message);
     }
-    ensure!(connect(&ann).await?.try_lock(KEY).await?.is_none());
+    ensure!(connect(&ann).await?.try_lock(KEY).await.optional()?.is_none());
     guard.release().await?;
 
     // A custom ACL applies to the nodes that the locker creates.

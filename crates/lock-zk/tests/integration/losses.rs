@@ -1,7 +1,10 @@
 //! Holders and waiters detect the loss of their nodes and sessions, and cleanup continues after a caller is cancelled.
 
 use lock_core::backend::LockerContext;
-use lock_zk::lock_core::{Evict, Identity, LockHolder};
+use lock_zk::lock_core::{
+    Evict,
+    inspect::{Identity, LockHolder},
+};
 use test_cluster::{Scaled, scaled};
 
 use crate::common::*;
@@ -205,7 +208,7 @@ async fn cleanup_is_retried_until_permission_is_restored() -> Result<()> {
     ensure!(!closing.is_finished(), "the release is not done");
     operator.set_acl(QUEUE, &Acls::anyone_all(), None).await?;
     soon("closing", closing).await?;
-    ensure!(other.try_lock(KEY).await?.is_some(), "the key is free when the close is done");
+    ensure!(other.try_lock(KEY).await.optional()?.is_some(), "the key is free when the close is done");
     Ok(())
 }
 

@@ -4,7 +4,10 @@ use std::{net::SocketAddr, ops::RangeInclusive};
 
 use lock_zk::{
     Permit, Permits,
-    lock_core::{Evict, Identity, LockHolder},
+    lock_core::{
+        Evict,
+        inspect::{Identity, LockHolder},
+    },
 };
 use tokio::{
     io::{self, AsyncReadExt, AsyncWriteExt},
@@ -80,7 +83,7 @@ async fn a_slow_client_queues_in_an_empty_semaphore(
         operator.delete(&format!("{PARENT}/{marker}"), None).await?;
     }
     // A failed attempt shows the client that the permit is held, so its next node is a ticket.
-    ensure!(locks.permits("slow", 1).try_acquire().await?.is_none(), "the permit is held");
+    ensure!(locks.permits("slow", 1).try_acquire().await.optional()?.is_none(), "the permit is held");
     eventually("the semaphore to be removed", HANG_TIMEOUT.get(), || async {
         ensure!(operator.check_stat(PARENT).await?.is_none(), "it still exists");
         Ok(())
@@ -105,9 +108,9 @@ async fn holders_without_a_marker_are_waited_for(locks: &ZkLocker, operator: &Cl
         operator.create(&stem, &[], &CreateMode::EphemeralSequential.with_acls(Acls::anyone_all())).await?;
     }
     let permits: Permits<_> = locks.permits("old", COUNT);
-    ensure!(permits.try_acquire().await?.is_none(), "all permits are held");
+    ensure!(permits.try_acquire().await.optional()?.is_none(), "all permits are held");
     operator.delete(&entry(5), None).await?;
-    let first: Permit = permits.try_acquire().await?.context("one permit is free")?;
+    let first: Permit = permits.try_acquire().await.context("one permit is free")?;
     let waiting = acquire(locks, "old", COUNT);
     tickets(operator, "old", 1).await;
     operator.delete(&entry(2), None).await?;
@@ -135,7 +138,7 @@ async fn an_eviction_frees_the_permit_of_an_unresponsive_holder(
     proxy.set(ToClient, Stall);
     let holder: LockHolder = other.holder("stuck#permit0").await?.context("it is held")?;
     ensure!(other.evict(&holder, Evict::AtOnce, Identity::here("ann")).await?);
-    other.permits("stuck", 1).try_acquire().await?.context("the permit is free")?.release().await?;
+    other.permits("stuck", 1).try_acquire().await.context("the permit is free")?.release().await?;
     proxy.set(ToClient, Pass);
     soon("the loss", stuck.lost()).await;
     Ok(())
@@ -183,7 +186,7 @@ async fn a_denied_queue_is_skipped(locks: &ZkLocker, other: &ZkLocker, operator:
         .create("/lock/.permits:denied", &[], &CreateMode::Persistent.with_acls(Acls::new(&denied)))
         .await?;
     let permit: Permit = other.permits("denied", 1).acquire().await?;
-    ensure!(locks.permits("denied", 1).try_acquire().await?.is_none(), "the permit is held");
+    ensure!(locks.permits("denied", 1).try_acquire().await.optional()?.is_none(), "the permit is held");
     let waiting = acquire(locks, "denied", 1);
     permit.release().await?;
     soon("the permit", waiting).await??.release().await?;
@@ -239,7 +242,7 @@ async fn old_servers_wait_for_each_permit(
     let permits: Permits<_> = locks.permits("3-5", 65);
     let mut held: Vec<Permit> = Vec::new();
     for _ in 0..65 {
-        held.push(permits.try_acquire().await?.context("a permit is free")?);
+        held.push(permits.try_acquire().await.context("a permit is free")?);
     }
     assert_rejected(soon("the error", permits.acquire()).await, ErrorKind::Unsupported, "3.6");
     drop(held);

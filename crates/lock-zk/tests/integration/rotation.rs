@@ -62,11 +62,11 @@ async fn a_new_password_only_has_access_to_new_nodes() -> Result<()> {
     }
     let _after = lock(&running, "after").await;
     for (password, key) in [("new secret", "before"), ("", "after")] {
-        let denied = connect(with_password(password)).await?.try_lock(key).await;
+        let denied = connect(with_password(password)).await?.try_lock(key).await.optional();
         assert_rejected(denied, ErrorKind::Auth, "ACLs must be updated");
     }
     for password in ["old secret", "new secret"] {
-        ensure!(connect(with_password(password)).await?.try_lock("after").await?.is_none());
+        ensure!(connect(with_password(password)).await?.try_lock("after").await.optional()?.is_none());
     }
     ensure!(log::warnings_containing("secret").is_empty());
     Ok(before.release().await?)

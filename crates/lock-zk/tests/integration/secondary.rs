@@ -66,7 +66,10 @@ impl Fixture {
             self.wait_for_children(queue, 4).await;
             self.other.delete(&format!("{stem}{quitter}"), None).await?;
             // Without the slash, this is another primary lock, but the same secondary one.
-            ensure!(locks.try_lock(&queue[1..]).await?.is_none() && !waiter.is_finished(), "{queue}");
+            ensure!(
+                locks.try_lock(&queue[1..]).await.optional()?.is_none() && !waiter.is_finished(),
+                "{queue}"
+            );
             self.other.delete(&format!("{stem}{holder}"), None).await?;
             let guard = served(waiter).await;
             guard.verify().await?;

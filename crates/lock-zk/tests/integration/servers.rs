@@ -16,7 +16,7 @@ const REDUCED_MAX_TIMEOUT: &str = "1000";
 async fn assert_no_overlap(guard: &LockGuard, contender: &ZkLocker) -> Result<()> {
     let start = Instant::now();
     loop {
-        let next = contender.try_lock(KEY).await;
+        let next = contender.try_lock(KEY).await.optional();
         let held = guard.is_held();
         let remaining = guard.remaining();
         match next {
@@ -267,7 +267,10 @@ async fn acquire_fails_when_sequence_numbers_are_exhausted() -> Result<()> {
     let mut last = 0;
     for _ in 0..2 {
         let guard = first.lock(KEY).await?;
-        ensure!(second.try_lock(KEY).await.ok().flatten().is_none(), "two clients hold the same lock");
+        ensure!(
+            second.try_lock(KEY).await.optional().ok().flatten().is_none(),
+            "two clients hold the same lock"
+        );
         ensure!(guard.fencing_token().get() > last);
         last = guard.fencing_token().get();
         guard.release().await?;
@@ -285,7 +288,7 @@ async fn acquire_fails_when_sequence_numbers_are_exhausted() -> Result<()> {
     })
     .await;
     let guard = first.lock(KEY).await?;
-    ensure!(second.try_lock(KEY).await?.is_none());
+    ensure!(second.try_lock(KEY).await.optional()?.is_none());
     ensure!(guard.fencing_token().get() > last, "tokens continue to increase");
     Ok(guard.release().await?)
 }

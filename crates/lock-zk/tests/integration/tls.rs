@@ -76,7 +76,8 @@ async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
     slow.set(ToClient, Delay(Duration::from_secs(1)));
     let locks = connect(&slow_address, &right_ca).await.context(TIMED_OUT)?;
     let (holder, attempt) =
-        tokio::try_join!(locks.holder("held"), locks.try_lock("held")).context(TIMED_OUT)?;
+        tokio::try_join!(locks.holder("held"), async { locks.try_lock("held").await.optional() })
+            .context(TIMED_OUT)?;
     ensure!(holder.is_some() && attempt.is_none());
 
     // This server requires a client certificate.

@@ -10,7 +10,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use lock_any::{AnyLocker, Error, ErrorKind, Identity, LockHolder, Result};
+use lock_any::{
+    AnyLocker, Error, ErrorKind, Result,
+    inspect::{Identity, LockHolder},
+};
 
 use super::{
     admin::slots,

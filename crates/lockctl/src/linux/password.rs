@@ -16,8 +16,8 @@ use std::{
 
 use encoding_rs::UTF_8;
 use lock_any::{
-    Address, CredentialProvider, Error, ErrorKind, SecondaryAddress, lock_core::__private::read_small_file,
-    lock_core::backend::command_output,
+    Address, CredentialProvider, Error, ErrorKind, SecondaryAddress,
+    lock_core::__private::{command_output, read_small_file},
 };
 use serde::{Deserialize, Serialize};
 use tokio::time;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lock_any::{Address, AnyLocker, LockGuard, Options};
+use lock_any::{Address, AnyLocker, LockGuard, OptionalExt, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use test_cluster::{
@@ -244,7 +244,7 @@ impl Drop for Fixture {
 
 async fn poll_for_lock(locks: &AnyLocker, key: &str) -> lock_any::Result<LockGuard> {
     loop {
-        match locks.try_lock(key).await {
+        match locks.try_lock(key).await.optional() {
             Ok(Some(guard)) => return Ok(guard),
             // A timeout must not stop the thread, because that would look as if the contender had the lock.
             Err(error) if !error.is_transient() => return Err(error),

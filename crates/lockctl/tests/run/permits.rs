@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use lock_any::{Address, BlockingLocker, BlockingMultiPermit, Options};
+use lock_any::{Address, BlockingLocker, Options, blocking::BlockingMultiPermit};
 use rustix::process::Signal;
 use serde_json::Value;
 

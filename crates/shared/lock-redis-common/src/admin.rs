@@ -2,7 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use lock_core::{Identity, Key, LockHolder, movable::Epoch};
+use lock_core::{
+    Key,
+    inspect::{Identity, LockHolder},
+    movable::Epoch,
+};
 
 use crate::protocol::{names::Prefix, value};
 

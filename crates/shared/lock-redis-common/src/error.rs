@@ -3,8 +3,9 @@
 use std::{error::Error as StdError, io, sync::Arc};
 
 use lock_core::{
+    __private::WithoutRepeats,
     Error, ErrorKind,
-    backend::{Claim, Effect, WithoutRepeats},
+    backend::{Claim, Effect},
 };
 use redis::{ErrorKind as Redis, RedisError, RedisResult, ServerErrorKind as Server};
 

@@ -1,4 +1,4 @@
-#![doc = lock_core::__manual_links!()]
+#![doc = lock_core::__manual_links!("../../..")]
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

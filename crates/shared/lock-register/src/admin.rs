@@ -5,7 +5,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{Evict, Eviction, FencingToken, HolderPage, Key, LockHolder, Result, backend::Inspect};
+use lock_core::{
+    Evict, FencingToken, Key, Result,
+    backend::Inspect,
+    inspect::{Eviction, HolderPage, LockHolder},
+};
 
 use crate::{
     protocol::record::State,

@@ -3,8 +3,9 @@
 use std::future::Future;
 
 use lock_core::{
-    Capabilities, FencingToken, Key, Result,
+    FencingToken, Key, Result,
     backend::{BootInstant, ReleaseListener},
+    inspect::Capabilities,
 };
 
 use crate::{protocol::record::State, store::wait::Polling};
@@ -69,7 +70,7 @@ pub trait Register: Send + Sync + 'static {
     fn list(&self, after: Option<&str>) -> impl Future<Output = Result<Page<Self::Version>>> + Send;
 
     /// Returns `version` as a fencing token, if the store's versions are increasing numbers. A register that does so
-    /// declares [`TokenOrder::Cluster`](lock_core::TokenOrder::Cluster), and no other register may.
+    /// declares [`TokenOrder::Cluster`](lock_core::inspect::TokenOrder::Cluster), and no other register may.
     ///
     /// A lock's token is then the version of the write that acquired it, unless the record has a larger token. By
     /// default, a token is greater than both the previous token in the record and the holder's wall clock in

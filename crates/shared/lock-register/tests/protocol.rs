@@ -12,8 +12,8 @@ use std::{
 
 use lock_conformance::{assert_rejected, do_run, log, register, soon};
 use lock_core::{
-    AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Once, Options, Permit, Result,
-    Run, Traced,
+    AnyLocker, Error, ErrorKind, FencingToken, Key, LockGuard, Once, OptionalExt, Options, Permit, Result,
+    Run, Traced, inspect::Capabilities,
 };
 use lock_register::{Page, Register, Registered, State, Versioned, name_of};
 
@@ -94,9 +94,9 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 #[tokio::test]
 async fn every_call_without_a_timeout_takes_over() -> Result<()> {
     let locks = after_crash(&["a", "b", "job", "gpu#permit0"], Duration::from_millis(100))?;
-    assert!(locks.try_lock_all(["a", "b"]).await?.is_some());
-    assert!(matches!(locks.try_once("job", &Run::named("1")).await?, Some(Once::Mine(_))));
-    assert!(locks.permits("gpu", 1).try_acquire().await?.is_some());
+    assert!(locks.try_lock_all(["a", "b"]).await.optional()?.is_some());
+    assert!(matches!(locks.try_once("job", &Run::named("1")).await.optional()?, Some(Once::Mine(_))));
+    assert!(locks.permits("gpu", 1).try_acquire().await.optional()?.is_some());
     Ok(())
 }
 
@@ -115,7 +115,7 @@ async fn losing_every_race_means_that_the_key_is_busy() -> Result<()> {
             Ok(())
         });
         let locks = Registered::locker(register, &Options::default())?;
-        assert_eq!(locks.try_lock("hot").await?.is_some(), is_acquired, "{races} races");
+        assert_eq!(locks.try_lock("hot").await.optional()?.is_some(), is_acquired, "{races} races");
     }
     Ok(())
 }
@@ -138,9 +138,10 @@ async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> 
     log::capture();
     let locks = after_crash(&["cpu#permit0", "cpu#permit1", "cpu#permit3"], HOUR)?;
     let permits = locks.permits("cpu", 4);
-    let free: Option<Permit> = soon("the free permit", permits.try_acquire()).await?;
-    assert!(free.is_some());
-    assert!(soon("a timeout", permits.try_acquire_for(Duration::from_millis(50))).await?.is_none());
+    let _free: Permit = soon("the free permit", permits.try_acquire()).await?;
+    assert!(
+        soon("a timeout", permits.acquire_timeout(Duration::from_millis(50))).await.optional()?.is_none()
+    );
     assert_eq!(log::warnings_containing("cpu#permit3").len(), 1);
     Ok(())
 }
@@ -148,7 +149,7 @@ async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> 
 #[tokio::test]
 async fn the_wait_for_a_dead_holder_ends_when_the_locker_is_closed() -> Result<()> {
     let locks = after_crash(&["closed"], HOUR)?;
-    let (result, ()): (Result<Option<LockGuard>>, ()) =
+    let (result, ()): (Result<LockGuard>, ()) =
         soon("a closed locker", async { tokio::join!(locks.try_lock("closed"), locks.close()) }).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Closed);
     Ok(())
@@ -180,14 +181,14 @@ async fn the_holder_of_a_deleted_or_restored_record_restores_it_when_it_releases
         let backup = if is_deleted { Default::default() } else { server.lock().clone() };
         do_run(&holder, "job", "1").await;
         let guard = holder.lock("job").await?;
-        assert!(standby.try_lock("job").await?.is_none());
+        assert!(standby.try_lock("job").await.optional()?.is_none());
 
         *server.lock() = backup;
-        assert!(standby.try_lock_for("job", Duration::ZERO).await?.is_none());
+        assert!(standby.lock_timeout("job", Duration::ZERO).await.optional()?.is_none());
         assert_eq!(standby.holder("job").await?, None);
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         assert!(MemoryLocker::connect(&server, &options)?.last_run("job").await?.is_some());
-        assert!(standby.try_lock_for("job", Duration::ZERO).await?.is_some());
+        assert!(standby.lock_timeout("job", Duration::ZERO).await.optional()?.is_some());
     }
     Ok(())
 }
@@ -202,7 +203,7 @@ async fn try_lock_waits_out_the_holder_of_a_deleted_record() -> Result<()> {
     assert!(locks.holder("leader").await?.is_some());
     server.lock().clear();
     let start = Instant::now();
-    let guard = locks.try_lock("leader").await?.expect("the key is free after one TTL");
+    let guard = locks.try_lock("leader").await.expect("the key is free after one TTL");
     assert!(start.elapsed() >= state.ttl && Some(guard.fencing_token()) > state.token, "{guard:?}");
     Ok(())
 }
@@ -260,7 +261,7 @@ async fn only_lockers_with_the_same_prefix_share_locks() -> Result<()> {
     for (prefix, is_shared) in [("billing", true), ("shipping", false)] {
         let locks = connect(prefix)?;
         assert_eq!(locks.holders(None).await?.holders.len(), usize::from(is_shared));
-        assert_eq!(locks.try_lock("a").await?.is_none(), is_shared);
+        assert_eq!(locks.try_lock("a").await.optional()?.is_none(), is_shared);
     }
     Ok(())
 }

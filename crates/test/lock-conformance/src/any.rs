@@ -3,7 +3,7 @@
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use anyhow::Result;
-use lock_core::{AnyLocker, Capabilities, Key, Options, backend::BoxFuture};
+use lock_core::{AnyLocker, Key, Options, backend::BoxFuture, inspect::Capabilities};
 
 use crate::{Data, Fixture};
 

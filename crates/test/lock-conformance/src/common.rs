@@ -13,7 +13,8 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    Error, ErrorKind, Evict, Identity, LockGuard, Locker, Once, Options, Result, Run, backend::WaitingBackend,
+    Error, ErrorKind, Evict, LockGuard, Locker, Once, OptionalExt, Options, Result, Run,
+    backend::WaitingBackend, inspect::Identity,
 };
 use test_cluster::{Scaled, timing::TIMED_OUT};
 use tokio::{
@@ -114,7 +115,10 @@ pub async fn assert_handoff<A: WaitingBackend, B: WaitingBackend>(
 ) {
     let guard = holder.lock(key).await.expect("the key is free");
     guard.verify().await.expect("the lock is held");
-    assert!(other.try_lock(key).await.expect("an attempt").is_none(), "{key:?} is held by another client");
+    assert!(
+        other.try_lock(key).await.optional().expect("an attempt").is_none(),
+        "{key:?} is held by another client"
+    );
     let waiter = wait(other, key);
     // why: a waiter that starts later finds the key free, which can't make the test fail
     time::sleep(Duration::from_millis(300)).await;

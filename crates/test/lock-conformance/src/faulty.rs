@@ -7,8 +7,9 @@ use std::{
 };
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Result,
+    Error, ErrorKind, Result,
     backend::{AcquireReply, Claim, LeaseStore, Released, Renewal},
+    inspect::Capabilities,
 };
 use parking_lot::Mutex;
 use tokio::{sync::RwLock, time};

@@ -6,22 +6,24 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use lock_core::{AnyLocker, Capabilities, Error, ErrorKind, Key, Options};
+use lock_core::{AnyLocker, Error, ErrorKind, Key, Options, inspect::Capabilities};
 use test_cluster::given::Front;
 
 /// A backend's servers, or the state that replaces them, and the operations that tests perform on them.
 ///
 /// An in-process backend implements [`start`](Self::start), [`locker`](Self::locker) and [`traces`](Self::traces). A
 /// single-machine backend implements [`address`](Self::address) and [`connect`](Self::connect) instead of `locker`,
-/// and also [`lose_data`](Self::lose_data). A backend that declares [`Scope::Servers`](lock_core::Scope::Servers) also
-/// implements the other methods. A property that needs a missing method fails with that method's name.
+/// and also [`lose_data`](Self::lose_data). A backend that declares
+/// [`Scope::Servers`](lock_core::inspect::Scope::Servers) also implements the other methods. A property that needs a
+/// missing method fails with that method's name.
 ///
 /// # Examples
 ///
 /// ```
 /// use anyhow::Result;
 /// use lock_conformance::{Fixture, MemoryServer, MemoryStore};
-/// use lock_core::{AnyLocker, Capabilities, Key, Locker, Options, Scope, TokenOrder, Waiting, backend::Leased};
+/// use lock_core::{AnyLocker, Key, Locker, Options, backend::Leased, inspect::{Capabilities, Scope, TokenOrder,
+/// Waiting}};
 ///
 /// struct MemoryFixture(MemoryServer);
 ///
@@ -106,7 +108,7 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// in-process backend returns the number of keys in use.
     ///
     /// A held key has at least one trace, and a key without a holder or waiters has none. If a backend with servers
-    /// declares [`Fifo`](lock_core::Waiting::Fifo), each queued waiter counts.
+    /// declares [`Fifo`](lock_core::inspect::Waiting::Fifo), each queued waiter counts.
     fn traces(&self, key: &Key) -> impl Future<Output = Result<usize>> + Send;
 
     /// Returns the proxies in front of the servers, if the servers have addresses. The default implementations of

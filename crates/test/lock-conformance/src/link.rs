@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lock_core::{AnyLocker, Key, Options, Scope};
+use lock_core::{AnyLocker, Key, Options, inspect::Scope};
 use test_cluster::{
     Behaviour,
     Direction::{ToClient, ToServer},

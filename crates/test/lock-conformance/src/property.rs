@@ -3,7 +3,11 @@
 use std::{any::Any, sync::mpsc};
 
 use anyhow::{Result, anyhow, bail};
-use lock_core::{Capabilities, Permit, Scope, TokenOrder, Waiting, backend::BoxFuture};
+use lock_core::{
+    Permit,
+    backend::BoxFuture,
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
+};
 use test_cluster::{Scaled, timing::TIMED_OUT};
 use tokio::{runtime, time};
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{Credential, CredentialProvider, Locker, Options, backend::WaitingBackend};
+use lock_core::{Credential, CredentialProvider, Locker, OptionalExt, Options, backend::WaitingBackend};
 use test_cluster::scaled;
 use tokio::{sync::mpsc, time};
 
@@ -119,7 +119,7 @@ fn provider(response: &Arc<Mutex<Response>>, ttl: Duration) -> CredentialProvide
 
 async fn assert_recovers<B: WaitingBackend>(locker: &Locker<B>, after: &str) {
     eventually(&format!("a request to succeed after {after}"), HANG_TIMEOUT.get(), || async {
-        let guard = locker.try_lock(KEY).await.inspect_err(|error| {
+        let guard = locker.try_lock(KEY).await.optional().inspect_err(|error| {
             assert!(error.is_transient(), "a permanent error after {after}: {error:?}");
             assert!(!format!("{error:?}").contains("secret"), "the error reveals a password: {error:?}");
         });

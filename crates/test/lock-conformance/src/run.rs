@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use lock_core::{Options, Scope, backend::BoxFuture};
+use lock_core::{Options, backend::BoxFuture, inspect::Scope};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 

@@ -9,7 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{AnyLocker, Key, LockGuard, Options, Result, Waiting, backend::with_background};
+pub(crate) use lock_core::OptionalExt;
+use lock_core::{AnyLocker, Key, LockGuard, Options, Result, backend::with_background, inspect::Waiting};
 use rand::RngExt;
 use test_cluster::{Scaled, scaled};
 use tokio::{runtime, task, time};
@@ -70,7 +71,7 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(call: impl Fn
 /// Acquires a key that must be free. If the attempt fails because the machine is busy, it is retried, as users are
 /// advised to do. The failed attempt may keep the key locked until it is cleaned up.
 pub(crate) async fn take(locker: &AnyLocker, key: &Key) -> LockGuard {
-    match locker.try_lock(key.as_str()).await {
+    match locker.try_lock(key.as_str()).await.optional() {
         Ok(Some(guard)) => guard,
         Ok(None) => panic!("{key:?} must be free, but is held"),
         Err(error) if error.is_transient() => take_within(SOON.get(), locker, key).await,
@@ -80,7 +81,7 @@ pub(crate) async fn take(locker: &AnyLocker, key: &Key) -> LockGuard {
 
 /// Asserts that `try_lock` finds `key` held.
 pub(crate) async fn assert_held(locker: &AnyLocker, key: &Key) {
-    let attempt = locker.try_lock(key.as_str()).await;
+    let attempt = locker.try_lock(key.as_str()).await.optional();
     assert!(
         matches!(attempt, Ok(None)),
         "{key:?} must be held, so an attempt must be rejected; it returned {attempt:?}"
@@ -94,7 +95,7 @@ pub(crate) async fn acquire(locker: &AnyLocker, key: &Key) -> LockGuard {
         return acquired.unwrap_or_else(|error| panic!("a wait for {key:?} must succeed: {error:?}"));
     }
     loop {
-        let attempt = locker.try_lock(key.as_str()).await;
+        let attempt = locker.try_lock(key.as_str()).await.optional();
         match attempt.unwrap_or_else(|error| panic!("an attempt on {key:?}: {error:?}")) {
             Some(guard) => return guard,
             None => time::sleep(Duration::from_millis(1)).await,
@@ -105,7 +106,7 @@ pub(crate) async fn acquire(locker: &AnyLocker, key: &Key) -> LockGuard {
 /// Acquires a key that must become free within `timeout`.
 pub(crate) async fn take_within(timeout: Duration, locker: &AnyLocker, key: &Key) -> LockGuard {
     eventually(&format!("{key:?} to be free"), timeout, || async {
-        let attempt = locker.try_lock(key.as_str()).await;
+        let attempt = locker.try_lock(key.as_str()).await.optional();
         attempt
             .map_err(|error| format!("an attempt failed: {error:?}"))?
             .ok_or_else(|| "it is held".to_owned())

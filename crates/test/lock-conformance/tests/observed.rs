@@ -9,8 +9,10 @@ use std::{
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, MemoryServer, MemoryStore};
 use lock_core::{
-    AcquireEnd, AnyLocker, Capabilities, HoldEnd, Key, Locker, Observer, Options, Scope, TokenOrder, Waiting,
+    AnyLocker, Key, Locker, Options,
     backend::Leased,
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
+    observe::{AcquireEnd, HoldEnd, Observer},
 };
 
 struct ObservedFixture(MemoryServer);

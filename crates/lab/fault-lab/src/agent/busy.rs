@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lock_core::{AnyLocker, LockGuard, Result};
+use lock_core::{AnyLocker, LockGuard, OptionalExt, Result};
 use tokio::time::{self, MissedTickBehavior};
 
 use super::{Agent, emit};
@@ -73,15 +73,15 @@ async fn call(locker: &AnyLocker, number: u64) -> anyhow::Result<()> {
     let new_key = || format!("orders/{number}");
     match number % 10 {
         0 if number.is_multiple_of(20) => locker.lock(&new_key()).await?.release().await?,
-        0 => locker.try_lock(&new_key()).await?.context("a new key is held")?.release().await?,
+        0 => locker.try_lock(&new_key()).await.context("a new key is held")?.release().await?,
         2 => locker.permits("exports", 8).acquire().await?.release().await?,
         4 if locker.capabilities().shared => locker.lock_shared("catalog").await?.release().await?,
         6 => {
-            let guard = locker.try_lock_for(HELD_KEY, Duration::from_millis(50)).await?;
+            let guard = locker.lock_timeout(HELD_KEY, Duration::from_millis(50)).await.optional()?;
             ensure!(guard.is_none(), "a wait has acquired the key of another client");
         }
         _ => ensure!(
-            locker.try_lock(HELD_KEY).await?.is_none(),
+            locker.try_lock(HELD_KEY).await.optional()?.is_none(),
             "an attempt has acquired the key of another client"
         ),
     }

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{ErrorKind, Evict, FencingToken, Identity, Leadership, LockGuard, Once, Result, Run, Term};
+use lock_core::{
+    ErrorKind, Evict, FencingToken, Leadership, LockGuard, Once, OptionalExt, Result, Run, Term,
+    inspect::Identity,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::{self, Instant};
 
@@ -69,7 +72,7 @@ fn pick<T: Copy>(choices: &[T], random: &mut StdRng) -> T {
 enum Call {
     Wait,
     Try,
-    TryFor,
+    Timeout,
     /// Waits, but drops the future after this many polls, or at the timeout.
     Cancel(u32),
 }
@@ -90,7 +93,7 @@ impl<'a> Operation<'a> {
         Self {
             agent,
             feature: pick(features, random),
-            call: pick(&[Call::Wait, Call::Wait, Call::Try, Call::TryFor, cancel], random),
+            call: pick(&[Call::Wait, Call::Wait, Call::Try, Call::Timeout, cancel], random),
             invoked: now(),
             timeout: Duration::from_millis(random.random_range(0..60)),
             hold_time: Duration::from_millis(match random.random_range(0..200) {
@@ -107,13 +110,13 @@ impl<'a> Operation<'a> {
         let guard: Option<LockGuard> = match self.feature {
             Feature::Exclusive => {
                 let key = pick(&KEYS, random);
-                self.acquire(locks.lock(key), locks.try_lock(key), locks.try_lock_for(key, self.timeout))
+                self.acquire(locks.lock(key), locks.try_lock(key), locks.lock_timeout(key, self.timeout))
                     .await?
             }
             Feature::Shared => {
                 let key = pick(KEYS_WITH_READERS, random);
-                let try_for = locks.try_lock_shared_for(key, self.timeout);
-                self.acquire(locks.lock_shared(key), locks.try_lock_shared(key), try_for).await?
+                let timed = locks.lock_shared_timeout(key, self.timeout);
+                self.acquire(locks.lock_shared(key), locks.try_lock_shared(key), timed).await?
             }
             Feature::Semaphore => self.permit(random.random_range(1..=3)).await?,
             Feature::SeveralPermits => return self.several_permits(random).await,
@@ -174,7 +177,7 @@ impl<'a> Operation<'a> {
     async fn permit(&self, count: usize) -> Result<Option<LockGuard>> {
         let permits = self.agent.locker.permits("a", count);
         let acquire =
-            self.acquire(permits.acquire(), permits.try_acquire(), permits.try_acquire_for(self.timeout));
+            self.acquire(permits.acquire(), permits.try_acquire(), permits.acquire_timeout(self.timeout));
         let Some(permit) = acquire.await? else { return Ok(None) };
         if permit.slot() >= count {
             self.fail(
@@ -188,8 +191,8 @@ impl<'a> Operation<'a> {
     async fn several_permits(&self, random: &mut StdRng) -> Result<()> {
         let count = random.random_range(2..=PERMIT_KEYS.len());
         let (permits, n) = (self.agent.locker.permits("a", count), random.random_range(2..=count));
-        let try_for = async { time::timeout(self.timeout, permits.acquire_many(n)).await.ok().transpose() };
-        let acquire = self.acquire(permits.acquire_many(n), permits.try_acquire_many(n), try_for);
+        let timed = permits.acquire_many_timeout(n, self.timeout);
+        let acquire = self.acquire(permits.acquire_many(n), permits.try_acquire_many(n), timed);
         let Some(guard) = acquire.await? else { return Ok(()) };
         let held: Vec<(&str, FencingToken)> =
             guard.fencing_tokens().into_iter().map(|(slot, token)| (PERMIT_KEYS[slot], token)).collect();
@@ -205,8 +208,8 @@ impl<'a> Operation<'a> {
 
     async fn lock_all(&self, keys: Vec<&'static str>) -> Result<()> {
         let locks = &self.agent.locker;
-        let try_for = locks.try_lock_all_for(&keys, self.timeout);
-        let acquire = self.acquire(locks.lock_all(&keys), locks.try_lock_all(&keys), try_for);
+        let timed = locks.lock_all_timeout(&keys, self.timeout);
+        let acquire = self.acquire(locks.lock_all(&keys), locks.try_lock_all(&keys), timed);
         let Some(guard) = acquire.await? else { return Ok(()) };
         let held: Vec<(&str, FencingToken)> = keys
             .iter()
@@ -240,8 +243,8 @@ impl<'a> Operation<'a> {
         let locks = &self.agent.locker;
         let number: u64 = self.invoked / (500 * MS);
         let run = Run::named(number.to_string());
-        let try_for = locks.try_once_for(key, &run, self.timeout);
-        let acquire = self.acquire(locks.once(key, &run), locks.try_once(key, &run), try_for);
+        let timed = locks.once_timeout(key, &run, self.timeout);
+        let acquire = self.acquire(locks.once(key, &run), locks.try_once(key, &run), timed);
         let guard = match acquire.await {
             Ok(Some(Once::Mine(guard))) => guard,
             // A run can be overtaken by a later one.
@@ -261,13 +264,13 @@ impl<'a> Operation<'a> {
     async fn acquire<T>(
         &self,
         wait: impl Future<Output = Result<T>>,
-        try_now: impl Future<Output = Result<Option<T>>>,
-        try_for: impl Future<Output = Result<Option<T>>>,
+        try_now: impl Future<Output = Result<T>>,
+        timed: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
         match self.call {
             Call::Wait => wait.await.map(Some),
-            Call::Try => try_now.await,
-            Call::TryFor => try_for.await,
+            Call::Try => try_now.await.optional(),
+            Call::Timeout => timed.await.optional(),
             Call::Cancel(polls) => self.cancel(wait, polls).await,
         }
     }

@@ -23,7 +23,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use lock_conformance::agent::stdio;
-use lock_core::{AnyLocker, LockGuard, backend::background_runtime};
+use lock_core::{AnyLocker, LockGuard, OptionalExt, backend::background_runtime};
 use parking_lot::Mutex;
 use tokio::{
     runtime::{Builder, Handle},
@@ -275,8 +275,8 @@ async fn call_acquire(
     mode: AcquireMode,
 ) -> lock_core::Result<Option<LockGuard>> {
     match mode {
-        AcquireMode::Try => locker.try_lock(lock).await,
+        AcquireMode::Try => locker.try_lock(lock).await.optional(),
         AcquireMode::Wait => locker.lock(lock).await.map(Some),
-        AcquireMode::For(ms) => locker.try_lock_for(lock, Duration::from_millis(ms)).await,
+        AcquireMode::For(ms) => locker.lock_timeout(lock, Duration::from_millis(ms)).await.optional(),
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use hdrhistogram::Histogram;
-use lock_local::AnyLocker;
+use lock_local::{AnyLocker, OptionalExt};
 use rand::RngExt as _;
 use tokio::{
     task::JoinSet,
@@ -148,7 +148,7 @@ pub(crate) async fn drive(locker: &AnyLocker, workload: &Workload, on_progress: 
         if callers.len() >= workload.max_in_flight() {
             // Waiting callers retry their errors, so only a single attempt can tell an outage from a slow backend.
             let waiting = callers.len();
-            let reason = match locker.try_lock(workload.key()).await {
+            let reason = match locker.try_lock(workload.key()).await.optional() {
                 Ok(_) => format!(
                     "the backend cannot keep up: {waiting} callers are waiting, a backlog of at least \
                      {BACKLOG_SECONDS} s"

@@ -7,7 +7,8 @@ use std::{future, time::Duration};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use lock_any::{
-    AnyLocker, Capabilities, Once, Run,
+    AnyLocker, Once, Run,
+    inspect::Capabilities,
     lock_core::{BlockingLocker, BlockingOnce, MultiGuard},
 };
 use tokio::runtime::Runtime;
@@ -103,7 +104,7 @@ impl Feature {
             }
             Self::AcquireMany => permits.acquire_many(keys.len()).await?.release().await?,
             Self::TryAcquireMany => {
-                permits.try_acquire_many(keys.len()).await?.context("a permit is held")?.release().await?;
+                permits.try_acquire_many(keys.len()).await.context("a permit is held")?.release().await?;
             }
             Self::Readers => {
                 let held = try_join_all(keys.iter().map(|_| locks.lock_shared(keys[0]))).await?;
@@ -148,7 +149,7 @@ impl Feature {
             }
             Self::AcquireMany => permits.acquire_many(keys.len())?.release()?,
             Self::TryAcquireMany => {
-                permits.try_acquire_many(keys.len())?.context("a permit is held")?.release()?
+                permits.try_acquire_many(keys.len()).context("a permit is held")?.release()?
             }
             Self::Readers => {
                 let held = keys.iter().map(|_| locks.lock_shared(keys[0])).collect::<Result<Vec<_>, _>>()?;

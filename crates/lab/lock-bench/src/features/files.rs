@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lock_file::FileLocker;
+use lock_file::{FileLocker, OptionalExt};
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Line, ROUNDS, lockctl, median_ms, timed};
@@ -27,7 +27,7 @@ pub(super) fn measure() -> Result<Vec<Line>> {
     let directories: [&Path; 2] = [ours.path(), theirs.path()];
     let locks = FileLocker::open(ours.path())?;
     let cycles: [Cycle<'_>; 2] =
-        [&|key| locks.try_lock_now(key)?.map(drop).context("the key is held"), &|key| {
+        [&|key| locks.try_lock_now(key).optional()?.map(drop).context("the key is held"), &|key| {
             Ok(flock(File::create(theirs.path().join(key))?, FlockOperation::LockExclusive)?)
         }];
     let microseconds = |step: usize| {

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use lock_local::{AnyLocker, ErrorKind, LockGuard};
+use lock_local::{AnyLocker, ErrorKind, LockGuard, OptionalExt};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::SetOnce,
@@ -168,7 +168,7 @@ impl Client {
         while ticks.tick().await < start + duration {
             let called = Instant::now();
             calls.spawn(async move {
-                let permit = self.check(self.locks.permits(&self.key, size).try_acquire().await);
+                let permit = self.check(self.locks.permits(&self.key, size).try_acquire().await.optional());
                 // A call can only get a permit that its holder has lost.
                 self.lost.fetch_add(usize::from(matches!(permit, Some(Some(_)))), Relaxed);
                 (called.elapsed(), matches!(permit, Some(None)))

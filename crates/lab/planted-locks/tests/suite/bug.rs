@@ -78,7 +78,7 @@ pub(crate) const CASES: &[Case] = &[
         "cancellation::a_release_dropped_at_any_poll_still_frees_the_key",
         "no trace",
     ),
-    case(Bug::BusyIsAnError, "busy::try_lock_returns_none_for_a_held_key", "must return Ok(None)"),
+    case(Bug::BusyIsAnError, "busy::try_lock_fails_with_busy_for_a_held_key", "must fail with Busy"),
     case(Bug::NoUndoOnCancel, "cancellation::a_try_lock_dropped_at_any_poll_leaves_nothing", "no trace"),
     case(Bug::OnlyFirstHundredUndone, "short_timeouts::cancelled_acquires_leave_nothing", "to be free"),
     case(

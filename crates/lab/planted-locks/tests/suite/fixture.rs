@@ -11,8 +11,9 @@ use std::{
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, MemoryServer, MemoryStore};
 use lock_core::{
-    AnyLocker, Capabilities, Key, Locker, Options, Scope, TokenOrder, Waiting,
+    AnyLocker, Key, Locker, Options,
     backend::{BootInstant, Leased},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use parking_lot::Mutex;
 

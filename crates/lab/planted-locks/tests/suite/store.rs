@@ -9,10 +9,11 @@ use std::{
 
 use lock_conformance::{MemoryStore, Table};
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result, Waiting,
+    Error, ErrorKind, FencingToken, Key, LockGuard, Result,
     backend::{
         AcquireReply, Acquirer, BootInstant, Claim, LeaseStore, OwnerId, Released, Renewal, WaitingStore,
     },
+    inspect::{Capabilities, Waiting},
 };
 use parking_lot::Mutex;
 use rand::RngExt;

@@ -11,8 +11,9 @@ use tokio::{
 
 use super::*;
 use crate::{
-    Capabilities, ErrorKind, FencingToken, LockGuard, Locker, Options, Scope, TokenOrder, Waiting,
+    ErrorKind, FencingToken, LockGuard, Locker, Options,
     backend::lease_store::{AcquireReply, Renewal},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
     lease::{Leased, wait::WaitingStore},
     runtime::background::with_background,
 };

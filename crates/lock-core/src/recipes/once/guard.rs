@@ -85,30 +85,16 @@ impl RunGuard {
     ///
     /// If the future is dropped, the run may or may not be recorded, and the lock is released in the background.
     pub async fn done(self) -> Result<()> {
-        self.done_with("").await
-    }
-
-    /// Like [`done`](Self::done), but also stores `outcome`, which you can read back with
-    /// [`last_run`](crate::Locker::last_run).
-    ///
-    /// The outcome is stored as a single line of at most 200 characters. If a newer run has already completed, the
-    /// outcome is not stored.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`done`](Self::done).
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`done`](Self::done).
-    pub async fn done_with(self, outcome: &str) -> Result<()> {
-        self.mark_done(outcome).await?;
+        self.mark_done("").await?;
         // The record is stored. If the release fails, the key becomes free when the lease expires.
         let _ = self.guard.release().await;
         Ok(())
     }
 
-    /// Records the run as done, but keeps the lock.
+    /// Records the run as done with `outcome`, but keeps the lock.
+    ///
+    /// You can read the outcome back with [`last_run`](crate::Locker::last_run). It is stored as a single line of at
+    /// most 200 characters. If a newer run has already completed, the outcome is not stored.
     ///
     /// Call this before a step that must not be repeated. If the process then crashes, no other process finishes the
     /// job. To protect the whole job in this way, use [`Run::start_at_most_once`](super::Run::start_at_most_once).

@@ -78,7 +78,9 @@ impl RunRecorder {
                 return Err(run.start_error(guard, guard.lost_error().with_effect(Effect::Possible)));
             }
         }
-        if guard.restart_max_hold().is_some() {
+        guard.restart_max_hold();
+        // Any lock that can expire can also get a maximum hold time later, from `limit_hold`.
+        if guard.remaining() < Duration::MAX {
             run.watch_for_overrun(guard)?;
         }
         Ok(run)

@@ -5,7 +5,7 @@
 
 use std::process::{Command, Stdio};
 
-use lock_core::{Credential, Error, ErrorKind, Result, backend::command_output};
+use lock_core::{__private::command_output, Credential, Error, ErrorKind, Result};
 
 use crate::{
     client::auth::{json, role, sdk},

@@ -9,7 +9,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use lock_core::{__private::Progress, Credential, Result, backend::on_timeout_restart};
+use lock_core::{
+    __private::{Progress, on_timeout_restart},
+    Credential, Result,
+};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::{net, task, time};

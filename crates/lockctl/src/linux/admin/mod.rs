@@ -5,7 +5,7 @@ pub(crate) mod slots;
 
 use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
-use lock_any::{AnyLocker, LockHolder, Options, Secondary, lock_core::backend::RetryPolicy};
+use lock_any::{AnyLocker, Options, Secondary, inspect::LockHolder, lock_core::backend::RetryPolicy};
 use tokio::{runtime, time};
 
 use self::connection::Admin;

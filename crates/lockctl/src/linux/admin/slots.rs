@@ -3,7 +3,11 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
-use lock_any::{AnyLocker, Capabilities, ErrorKind, Key, LockHolder, Permit, Result, lock_core::HolderPage};
+use lock_any::{
+    AnyLocker, ErrorKind, Key, Permit, Result,
+    inspect::{Capabilities, LockHolder},
+    lock_core::inspect::HolderPage,
+};
 
 use super::with_retries;
 

@@ -85,8 +85,8 @@ If a machine crashes after finishing the job but before recording the run, the j
 --at-most-once if that is worse than a missed run, for example when you send invoices. On Redis, that
 requires an append-only file or a replica. Lock files must not be on a tmpfs.
 
-Each machine uses its own clock to determine the current period. Days start at midnight UTC. If your
-job starts close to midnight UTC, add --offset 12h so that two nights never fall into the same day.
+Each machine uses its own clock to determine the current period. Days start at midnight UTC. For a job
+at a local time of day, name the run after the local date instead, with --run $(date +%F).
 A call in the last 10 seconds of a period waits for the next period, even with --no-wait. For
 periods under 100 seconds, the limit is a tenth of the period. The command gets the name of the run
 in $LOCK_RUN.

@@ -1,6 +1,6 @@
 //! Parses `--also-name`. A mistyped placeholder would silently select a lock that no other client uses.
 
-use lock_any::lock_core::backend::is_wrapping;
+use lock_any::lock_core::__private::is_wrapping;
 
 pub(crate) const PLACEHOLDER: &str = "{key}";
 

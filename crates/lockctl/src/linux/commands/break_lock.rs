@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use lock_any::{Evict, FencingToken, Identity, Key, LockHolder, Options};
+use lock_any::{
+    Evict, FencingToken, Key, Options,
+    inspect::{Identity, LockHolder},
+};
 use lock_file::FileLocker;
 
 use crate::linux::{

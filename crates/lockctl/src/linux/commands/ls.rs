@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_any::{Key, LockHolder, lock_core::HolderPage};
+use lock_any::{Key, inspect::LockHolder, lock_core::inspect::HolderPage};
 
 use crate::linux::{
     admin::{Access, connection::Admin, with_connection, with_retries},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lock_any::{AnyLocker, Identity, RunHistory, RunRecord};
+use lock_any::{AnyLocker, OptionalExt, RunHistory, RunRecord, inspect::Identity};
 use serde::Serialize;
 use tokio::time;
 
@@ -141,7 +141,7 @@ async fn forget_all(locks: &AnyLocker, keys: &[String]) -> Result<(), ExitReason
         let forget = || time::timeout(timeout, locks.forget_runs(key));
         let mut attempt = forget().await;
         // Unlike the attempt, this outlasts a recovery pause.
-        if attempt.is_err() && locks.try_lock(key).await?.is_some() {
+        if attempt.is_err() && locks.try_lock(key).await.optional()?.is_some() {
             attempt = forget().await;
         }
         let Ok(result) = attempt else {

@@ -1,6 +1,9 @@
 //! `lockctl show`: prints the holder or the readers of one lock, or the slots of one semaphore.
 
-use lock_any::{Eviction, Key, LockHolder, Permit};
+use lock_any::{
+    Key, Permit,
+    inspect::{Eviction, LockHolder},
+};
 
 use crate::linux::{
     admin::{Access, connection::Admin, slots, with_connection, with_retries},

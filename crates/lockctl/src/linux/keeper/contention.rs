@@ -1,7 +1,7 @@
 //! Describes the other users of a key to a command that wants it. These lookups only serve messages, so their errors
 //! are ignored.
 
-use lock_any::{AnyLocker, LockHolder};
+use lock_any::{AnyLocker, inspect::LockHolder};
 
 use super::acquire;
 use crate::linux::{

@@ -9,7 +9,9 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use lock_any::{AnyLocker, Error, ErrorKind, Key, LockGuard, LockHolder, Permit, Result};
+use lock_any::{
+    AnyLocker, Error, ErrorKind, Key, LockGuard, OptionalExt, Permit, Result, inspect::LockHolder,
+};
 use tokio::time::{self, MissedTickBehavior};
 
 use crate::linux::{
@@ -66,8 +68,8 @@ pub(crate) async fn acquire_slot(
     let has_queue = locks.capabilities().max_permits > Permit::MAX_SLOTS;
     loop {
         let permit: Option<Permit> = match remaining() {
-            Some(_) if wait == Some(Duration::ZERO) => permits.try_acquire().await?,
-            Some(remaining) => permits.try_acquire_for(remaining).await?,
+            Some(_) if wait == Some(Duration::ZERO) => permits.try_acquire().await.optional()?,
+            Some(remaining) => permits.acquire_timeout(remaining).await.optional()?,
             None => Some(permits.acquire().await?),
         };
         if permit.is_none() || has_queue || !is_draining(locks, name).await {
@@ -101,8 +103,8 @@ pub(crate) async fn drain(
     let quoted = Key::new(name)?;
     let lock = |key: String| async move {
         match wait.map(|wait| wait.saturating_sub(start.elapsed())) {
-            Some(_) if wait == Some(Duration::ZERO) => locks.try_lock(&key).await,
-            Some(remaining) => locks.try_lock_for(&key, remaining).await,
+            Some(_) if wait == Some(Duration::ZERO) => locks.try_lock(&key).await.optional(),
+            Some(remaining) => locks.lock_timeout(&key, remaining).await.optional(),
             None => locks.lock(&key).await.map(Some),
         }
     };

@@ -6,7 +6,10 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
-use lock_any::{AnyLocker, Eviction, FencingToken, Key, LockGuard, LockHolder, Result};
+use lock_any::{
+    AnyLocker, FencingToken, Key, LockGuard, Result,
+    inspect::{Eviction, LockHolder},
+};
 use tokio::time;
 
 use crate::linux::sys::clock::Instant;

@@ -1,6 +1,6 @@
 //! Rejects a lock that doesn't exclude other users of its name, because they pass `--slots` differently.
 
-use lock_any::{AnyLocker, Error, ErrorKind, Key, LockHolder, Result};
+use lock_any::{AnyLocker, Error, ErrorKind, Key, Result, inspect::LockHolder};
 
 use crate::linux::{
     admin::{has_expired, slots, with_retries},

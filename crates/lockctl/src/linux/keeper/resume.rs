@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use lock_any::{
-    AnyLocker, Error, ErrorKind, Evict, Identity, LockGuard, Result,
+    AnyLocker, Error, ErrorKind, Evict, LockGuard, Result,
+    inspect::Identity,
     lock_core::backend::{Delays, RetryPolicy},
 };
 use tokio::sync::Mutex;

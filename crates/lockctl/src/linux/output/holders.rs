@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_any::{Identity, LockHolder};
+use lock_any::inspect::{Identity, LockHolder};
 use serde::Serialize;
 
 use super::{

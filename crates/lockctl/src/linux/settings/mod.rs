@@ -13,7 +13,10 @@ use std::{
 };
 
 use encoding_rs::UTF_8;
-use lock_any::{Address, Options, lock_core::__private::read_small, lock_core::backend::is_wrapping};
+use lock_any::{
+    Address, Options,
+    lock_core::__private::{is_wrapping, read_small},
+};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use lock_core::backend::ClientInfo;
+use lock_core::__private::ClientInfo;
 use redis::Cmd;
 
 use crate::protocol::{names::Prefix, scripts::Script};

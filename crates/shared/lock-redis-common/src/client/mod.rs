@@ -60,11 +60,9 @@ use std::{
 
 use futures_util::future::try_join_all;
 use lock_core::{
-    __private::Progress,
+    __private::{ClientInfo, PerRuntime, Progress},
     Error, Result,
-    backend::{
-        BootInstant, ClientInfo, Effect, PerRuntime, ReconnectBackoff, SharedAttempt, restart_timeout,
-    },
+    backend::{BootInstant, Effect, ReconnectBackoff, SharedAttempt, restart_timeout},
 };
 use parking_lot::Mutex;
 use redis::{FromRedisValue, RedisError, RedisResult, Value};

@@ -10,8 +10,9 @@ use std::{pin::pin, sync::Arc};
 
 use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
 use lock_core::{
+    __private::without_timeout_restarts,
     Result,
-    backend::{BootInstant, BoxFuture, with_timeout, without_timeout_restarts},
+    backend::{BootInstant, BoxFuture, with_timeout},
 };
 use redis::Value;
 use tokio::time;

@@ -71,7 +71,7 @@ struct TlsFiles {
     cert: Option<String>,
     key: Option<String>,
     #[cfg(feature = "tls-no-provider")]
-    reloader: lock_core::backend::TlsReloader<redis::TlsCertificates>,
+    reloader: lock_core::__private::TlsReloader<redis::TlsCertificates>,
 }
 
 /// A transport for a connection to a server.

@@ -1,6 +1,6 @@
 //! Parses Redis URLs.
 
-use lock_core::{Result, backend::is_wrapping};
+use lock_core::{__private::is_wrapping, Result};
 use redis::Client;
 
 use crate::{

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use lock_core::{
-    Result,
-    backend::{read_pem, unusable_tls_file},
-    crypto_providers,
+    __private::{read_pem, unusable_tls_file},
+    Result, crypto_providers,
 };
 use redis::{ClientTlsConfig, TlsCertificates};
 use rustls::{

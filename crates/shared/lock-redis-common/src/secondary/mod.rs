@@ -6,8 +6,9 @@ mod servers;
 use std::time::Duration;
 
 use lock_core::{
-    Capabilities, FencingToken, LockGuard, Locker, Options, Result, Scope, Secondary, TokenOrder, Waiting,
+    FencingToken, LockGuard, Locker, Options, Result, Secondary,
     backend::{AcquireReply, Acquirer, Claim, LeaseStore, Leased, Outcome, Released, Renewal, WaitingStore},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use tokio::time;
 

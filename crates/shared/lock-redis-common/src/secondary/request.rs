@@ -6,8 +6,9 @@ use std::{
 };
 
 use lock_core::{
+    __private::ExpiringMap,
     Error, ErrorKind, Key, Result,
-    backend::{BootInstant, Claim, ExpiringMap, with_timeout},
+    backend::{BootInstant, Claim, with_timeout},
 };
 
 use crate::{

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use lock_core::{
+    __private::ExpiringMap,
     Error, ErrorKind, Options, Result,
-    backend::{BoxFuture, Claim, Effect, ExpiringMap, background_runtime},
+    backend::{BoxFuture, Claim, Effect, background_runtime},
 };
 use tokio::time::{self, Instant};
 

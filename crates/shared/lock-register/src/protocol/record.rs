@@ -7,8 +7,9 @@ use std::{
 
 use lock_core::{
     __private::{Expiry, percent_decode_strictly},
-    Error, ErrorKind, Eviction, FencingToken, Identity, Key, LockHolder, Result,
+    Error, ErrorKind, FencingToken, Key, Result,
     backend::{EVICTION_RETENTION, FORMAT, check_format},
+    inspect::{Eviction, Identity, LockHolder},
 };
 
 /// The content of a key's record.

@@ -6,8 +6,9 @@ use std::{
 };
 
 use lock_core::{
-    Error, ErrorKind, FencingToken, Key, Result, TokenOrder,
+    Error, ErrorKind, FencingToken, Key, Result,
     backend::{AcquireReply, BootInstant, Claim, Effect, OwnerId},
+    inspect::TokenOrder,
 };
 
 use crate::{

@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use lock_core::{
-    Error, ErrorKind, Key, Result,
-    backend::{BootInstant, ExpiringMap},
-};
+use lock_core::{__private::ExpiringMap, Error, ErrorKind, Key, Result, backend::BootInstant};
 use parking_lot::Mutex;
 
 /// How long requests can be rejected before that counts as permanent.

@@ -15,12 +15,13 @@ mod writer;
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    __private::{DIVERGED, Expiry},
-    Capabilities, Identity, Key, Locker, Options, Result,
+    __private::{DIVERGED, ExpiringMap, Expiry},
+    Key, Locker, Options, Result,
     backend::{
-        AcquireReply, Claim, DynInspect, ExpiringMap, LeaseStore, Leased, Mode, OwnerId, ReleaseListener,
-        Released, Renewal, WaitingStore, background_runtime,
+        AcquireReply, Claim, DynInspect, LeaseStore, Leased, Mode, OwnerId, ReleaseListener, Released,
+        Renewal, WaitingStore, background_runtime,
     },
+    inspect::{Capabilities, Identity},
 };
 
 use crate::{

@@ -8,8 +8,9 @@ use std::{
 };
 
 use lock_core::{
+    __private::ExpiringMap,
     Error, ErrorKind, Key, Result,
-    backend::{BootInstant, Effect, ExpiringMap, restart_timeout, run_in},
+    backend::{BootInstant, Effect, restart_timeout, run_in},
 };
 use tokio::{runtime::Handle, time};
 

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use lock_core::{
-    Capabilities, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Key, Options, Result,
     backend::{Leased, check_prefix},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use lock_register::{Page, Register, RegisterLocker, Registered, State, Versioned, name_of};
 use parking_lot::Mutex;

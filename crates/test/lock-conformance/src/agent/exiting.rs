@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, Key};
+use lock_core::{AnyLocker, BlockingLocker, Key, OptionalExt, blocking::BlockingGuard};
 use serde::{Deserialize, Serialize};
 use test_cluster::{Behaviour::Delay, Direction::ToServer};
 use tokio::{
@@ -106,14 +106,18 @@ impl Scenario {
             }
             // A waiter that is left in the queue of a semaphore blocks its permits, but not their keys.
             if form == Form::Permit {
-                let permit =
-                    successor.permits(name.as_str(), 1).try_acquire().await.expect("the servers respond");
+                let permit = successor
+                    .permits(name.as_str(), 1)
+                    .try_acquire()
+                    .await
+                    .optional()
+                    .expect("the servers respond");
                 let permit =
                     permit.unwrap_or_else(|| panic!("{self:?} left the permit of {name:?} unavailable"));
                 permit.release().await.expect("the permit is still held");
             }
             for key in form.keys(&name) {
-                let guard = successor.try_lock(key.as_str()).await.expect("the servers respond");
+                let guard = successor.try_lock(key.as_str()).await.optional().expect("the servers respond");
                 release(guard.unwrap_or_else(|| panic!("{self:?} left {key:?} locked"))).await;
             }
         }

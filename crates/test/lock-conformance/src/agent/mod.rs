@@ -6,7 +6,7 @@ pub mod stdio;
 
 use std::{env, process::ExitCode, process::Stdio, time::Duration};
 
-use lock_core::{AnyLocker, Error, FencingToken, Key, LockGuard, Permit, backend::BootInstant};
+use lock_core::{AnyLocker, Error, FencingToken, Key, LockGuard, OptionalExt, Permit, backend::BootInstant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use test_cluster::Scaled;
@@ -202,9 +202,9 @@ async fn execute(locker: &AnyLocker, held: &mut Option<LockGuard>, command: Comm
         Command::Take { key, permits, waits } => {
             let take = async |waits| match permits.map(|count| locker.permits(&key, count)) {
                 None if waits => Ok(Some(locker.lock(&key).await?)),
-                None => locker.try_lock(&key).await,
+                None => locker.try_lock(&key).await.optional(),
                 Some(permits) if waits => Ok(Some(permits.acquire().await?.into_guard())),
-                Some(permits) => Ok(permits.try_acquire().await?.map(Permit::into_guard)),
+                Some(permits) => Ok(permits.try_acquire().await.optional()?.map(Permit::into_guard)),
             };
             *held = match take(waits).await {
                 // The failed attempt may keep the key locked until it is cleaned up.

@@ -78,7 +78,7 @@ async fn an_unpolled_acquire_does_not_delay_other_waiters(fx: &AnyFixture) {
         time::sleep(scaled(Duration::from_millis(300))).await;
         // If this thread is preempted after it has sent the request, the first poll already finds the response.
         while let Some(result) = dropped_after(1, unpolled.as_mut()).await {
-            release(result.expect("the servers respond").expect("the key is free")).await;
+            release(result.expect("the key is free")).await;
             unpolled.set(locker.try_lock(other.as_str()));
         }
         release(held).await;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use lock_core::{
-    AnyLocker, BlockingGuard, BlockingLocker, BlockingOnce, Error, ErrorKind, Leadership, Result, Run,
+    AnyLocker, BlockingLocker, BlockingOnce, Error, ErrorKind, Leadership, Result, Run,
+    blocking::BlockingGuard,
 };
 use tokio::{runtime, task};
 
@@ -41,28 +42,29 @@ async fn blocking_calls_work_while_they_stall_the_lockers_runtime(fx: &AnyFixtur
     task::spawn_blocking(run).await.expect("no panic").expect("the calls in a single-threaded runtime");
 }
 
-/// The `try_` methods of the blocking recipes return `None` until the guard that holds their key is dropped.
+/// The `try_` methods of the blocking recipes fail with `Busy` until the guard that holds their key is dropped.
 async fn blocking_recipes_give_up_on_a_held_key(fx: &AnyFixture) {
     let locks = client(fx).await.blocking();
     let calls = move || -> Result<()> {
         let (key, run, timeout) = (fresh_key(), Run::named("1"), Duration::ZERO);
-        let guard = locks.try_lock_all([&key])?.expect("the key is free");
+        let guard = locks.try_lock_all([&key]).expect("the key is free");
         guard.verify()?;
-        assert!(locks.try_lock_for(&key, timeout)?.is_none());
-        assert!(locks.try_lock_all_for([&key], timeout)?.is_none());
+        assert!(locks.lock_timeout(&key, timeout).optional()?.is_none());
         assert_fails("a wait for a held key", locks.lock_all_timeout([&key], timeout), ErrorKind::Busy);
         assert!(locks.try_with_lock::<(), Error>(&key, |_| panic!("the key is held"))?.is_none());
-        assert!(!locks.capabilities().shared || locks.try_lock_shared_for(&key, timeout)?.is_none());
-        assert!(locks.try_once_for(&key, &run, timeout)?.is_none());
+        assert!(
+            !locks.capabilities().shared || locks.lock_shared_timeout(&key, timeout).optional()?.is_none()
+        );
+        assert!(locks.once_timeout(&key, &run, timeout).optional()?.is_none());
         drop(guard);
-        assert!(matches!(locks.try_once(&key, &run)?, Some(BlockingOnce::Mine(_))));
+        assert!(matches!(locks.try_once(&key, &run)?, BlockingOnce::Mine(_)));
         let permits = locks.permits(&key, 1);
-        let permit = permits.try_acquire()?.expect("the permit is free");
-        assert!(permits.try_acquire_for(timeout)?.is_none());
+        let permit = permits.try_acquire().expect("the permit is free");
         assert_fails("a wait for a held permit", permits.acquire_timeout(timeout), ErrorKind::Busy);
         let permits = locks.permits(&key, 3);
-        assert!(permits.try_acquire_many(3)?.is_none());
-        let rest = permits.try_acquire_many(2)?.expect("two permits are free");
+        assert!(permits.try_acquire_many(3).optional()?.is_none());
+        assert!(permits.acquire_many_timeout(3, timeout).optional()?.is_none());
+        let rest = permits.try_acquire_many(2).expect("two permits are free");
         assert!(rest.slots() == [1, 2] && rest.fencing_tokens().len() == 2 && !rest.wait_lost(timeout));
         permit.release().and(rest.release())
     };
@@ -127,12 +129,12 @@ async fn a_process_that_returns_with_a_guard_leaves_the_key_free(fx: &AnyFixture
 fn take_turns(holder: &BlockingLocker, other: &BlockingLocker) -> Result<()> {
     let key = fresh_key();
     drop(holder.lock(&key)?);
-    let guard: BlockingGuard = other.try_lock(&key)?.expect("dropping a guard must wait for the release");
+    let guard: BlockingGuard = other.try_lock(&key).expect("dropping a guard must wait for the release");
     guard.verify()?;
     assert_fails("a wait for a held key", holder.lock_timeout(&key, TTL.get() / 10), ErrorKind::Busy);
     guard.release()?;
     holder.with_lock(&key, |_| {
-        assert!(other.try_lock(&key)?.is_none(), "{key:?} must be held during the work");
+        assert!(other.try_lock(&key).optional()?.is_none(), "{key:?} must be held during the work");
         Ok(())
     })
 }

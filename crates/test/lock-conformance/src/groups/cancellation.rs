@@ -44,7 +44,7 @@ async fn dropped_at_any_poll(fx: &AnyFixture, waits: bool) {
         let acquire = async {
             match waits {
                 true => drop(locker.lock(key.as_str()).await),
-                false => drop(locker.try_lock(key.as_str()).await),
+                false => drop(locker.try_lock(key.as_str()).await.optional()),
             }
         };
         let acquired = dropped_after(polls, acquire).await;

@@ -37,7 +37,7 @@ async fn assert_kept_out(rival: &AnyLocker, guard: &LockGuard) {
     let key = guard.key();
     eventually("a response after the data loss", HANG_TIMEOUT.get(), || async {
         let (start, remaining) = (Instant::now(), guard.remaining());
-        match rival.try_lock_for(key.as_str(), Duration::ZERO).await {
+        match rival.lock_timeout(key.as_str(), Duration::ZERO).await.optional() {
             Ok(Some(_)) => assert!(!guard.is_held(), "{key:?} has two holders"),
             Ok(None) => {}
             Err(error) if error.is_recovery_pause() => {

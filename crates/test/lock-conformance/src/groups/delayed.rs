@@ -67,7 +67,7 @@ async fn delay_chunk(fx: &AnyFixture, caller: Caller, skip: usize, is_used_key: 
     link.each(|proxy| proxy.intercept(skip));
     let mut attempt = tokio::spawn({
         let (locker, key) = (locker.clone(), key.clone());
-        async move { locker.try_lock(key.as_str()).await }
+        async move { locker.try_lock(key.as_str()).await.optional() }
     });
     let has_stopped = || Ok(attempt.is_finished() || proxies.iter().any(Proxy::has_intercepted));
     becomes("the acquire to finish or be held back", true, has_stopped).await;

@@ -9,7 +9,8 @@ use futures_util::future::{join, join_all};
 use lock_core::{
     AnyLocker, Backoff,
     ErrorKind::{Busy, Closed, InvalidInput, Lost, Unsupported},
-    Evict, Identity, Key, LockGuard, LockHolder, Traced,
+    Evict, Key, LockGuard, Traced,
+    inspect::{Identity, LockHolder},
 };
 use test_cluster::{Proxy, Scaled, proxy::DelayedRequest};
 use tokio::time;
@@ -75,8 +76,7 @@ async fn a_refused_detach_releases_the_lock(fx: &AnyFixture) {
         assert_rejected(take(&locker, &key).await.detach(ticket, time).await, kind, key.as_str());
     }
     if fx.capabilities.shared {
-        let reader =
-            locker.try_lock_shared(key.as_str()).await.expect("a response").expect("the key is free");
+        let reader = locker.try_lock_shared(key.as_str()).await.expect("the key is free");
         assert_fails("detaching a reader", reader.detach(TICKET, LONG.get()).await, Unsupported);
     }
     release(take(&locker, &key).await).await;
@@ -91,7 +91,7 @@ async fn a_detached_lock_outlives_its_locker(fx: &AnyFixture) {
     producer.close().await;
     detach(guard).await;
     assert_fails("resume after close", producer.resume(&key, TICKET).await, Closed);
-    let wait = worker.try_lock_for(key.as_str(), 2 * TTL.get()).await;
+    let wait = worker.lock_timeout(key.as_str(), 2 * TTL.get()).await.optional();
     assert!(matches!(wait, Ok(None)), "the key must stay locked: {wait:?}");
     let guard = resume(&worker, &key).await;
     assert!(guard.fencing_token() > token, "tokens must increase: {token}, then {guard:?}");
@@ -240,7 +240,10 @@ async fn permits_wrappers_and_the_blocking_api_work(fx: &AnyFixture) {
     detach(guard).await;
     on_own_thread(|| locker.blocking().resume(&key, TICKET)?.detach(TICKET, LONG.get()))
         .expect("it is detached");
-    assert!(permits.try_acquire().await.expect("a response").is_none(), "the only permit is detached");
+    assert!(
+        permits.try_acquire().await.optional().expect("a response").is_none(),
+        "the only permit is detached"
+    );
     release(resume(&locker, &key).await).await;
     drop(soon("the released permit", permits.acquire()).await.expect("a response"));
 }
@@ -255,7 +258,7 @@ async fn a_call_dropped_at_any_poll_leaves_it_detached_or_free(fx: &AnyFixture) 
         let has_detached = dropped_after(polls, detach(take(&locker, &first).await)).await.is_some();
         let has_resumed = dropped_after(polls, resume(&locker, &second)).await.is_some();
         let take_over = || async {
-            match other.try_lock(first.as_str()).await? {
+            match other.try_lock(first.as_str()).await.optional()? {
                 Some(guard) => Ok(guard),
                 None => other.resume(&first, TICKET).await,
             }

@@ -1,6 +1,6 @@
 //! Fairness: a backend that declares FIFO order serves waiters in order of arrival.
 
-use lock_core::{AnyLocker, Key, LockGuard, Scope};
+use lock_core::{AnyLocker, Key, LockGuard, inspect::Scope};
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinHandle};
 
@@ -43,7 +43,7 @@ async fn try_lock_does_not_overtake_waiters(fx: &AnyFixture) {
     let mut queue = Queue::new(fx, &key, 1).await;
     let handoff = Handoff::of_lock(fx);
     release(guard).await;
-    let attempt = other.try_lock(key.as_str()).await;
+    let attempt = other.try_lock(key.as_str()).await.optional();
     assert!(
         matches!(attempt, Ok(None)),
         "a waiter is next, so an attempt must be rejected; it returned {attempt:?}; {handoff}"

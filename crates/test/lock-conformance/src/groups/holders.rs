@@ -6,7 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{AnyLocker, ErrorKind, Evict, HolderPage, Identity, Key, LockGuard, LockHolder, Scope};
+use lock_core::{
+    AnyLocker, ErrorKind, Evict, Key, LockGuard,
+    inspect::{HolderPage, Identity, LockHolder, Scope},
+};
 use tokio::time;
 
 use crate::{AnyFixture, steps::*};

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use lock_core::{AnyLocker, Key, Leadership, Scope, Term};
+use lock_core::{AnyLocker, Key, Leadership, Term, inspect::Scope};
 use tokio::{
     sync::mpsc::{self, UnboundedReceiver, UnboundedSender},
     task::JoinHandle,

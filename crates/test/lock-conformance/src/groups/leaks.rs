@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{AnyLocker, Key, Waiting, backend::with_background};
+use lock_core::{AnyLocker, Key, backend::with_background, inspect::Waiting};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{runtime::Handle, task::JoinSet, time};
 
@@ -39,7 +39,7 @@ async fn no_connection_is_left(fx: &AnyFixture) {
     let connections = || async { fx.connections().await.expect("the fixture counts connections") };
     let before = connections().await;
     let probe = client(fx).await;
-    let _ = probe.try_lock(fresh_key().as_str()).await;
+    let _ = probe.try_lock(fresh_key().as_str()).await.optional();
     let open = connections().await;
     assert!(open > before, "a client in use must be counted: {before} connections before, {open} now");
     drop(probe);
@@ -74,12 +74,12 @@ async fn random_operation(locker: &AnyLocker, key: &str, rng: &mut StdRng) {
     let can_wait = locker.capabilities().waiting != Waiting::Never;
     let delay = Duration::from_micros(rng.random_range(0..3_000));
     let acquired = match rng.random_range(0..4) {
-        0 if can_wait => time::timeout(10 * delay, locker.lock(key)).await.ok().map(|lock| lock.map(Some)),
-        1 if can_wait => Some(locker.try_lock_for(key, delay).await),
+        0 if can_wait => time::timeout(10 * delay, locker.lock(key)).await.ok(),
+        1 if can_wait => Some(locker.lock_timeout(key, delay).await),
         2 => dropped_after(rng.random_range(1..6), locker.try_lock(key)).await,
         _ => Some(locker.try_lock(key).await),
     };
-    let Some(guard) = acquired.transpose().expect("the servers respond").flatten() else { return };
+    let Some(guard) = acquired.transpose().optional().expect("the servers respond").flatten() else { return };
     time::sleep(delay / 10).await;
     match rng.random_range(0..3) {
         0 => drop(guard),

@@ -59,7 +59,7 @@ async fn a_lock_survives_a_restart_with_data(fx: &AnyFixture) {
     eventually("the lock to be verified after the restart", 2 * SOON.get(), || guard.verify()).await;
     assert!(guard.is_held(), "a verified lock must be held: {:?}", guard.loss_reason());
     eventually("a rejected attempt after the restart", 2 * SOON.get(), || async {
-        let attempt = contender.try_lock(key.as_str()).await;
+        let attempt = contender.try_lock(key.as_str()).await.optional();
         attempt.map(|guard| assert!(guard.is_none(), "{key:?} is held, so an attempt must be rejected"))
     })
     .await;
@@ -283,7 +283,7 @@ async fn assert_held_for(duration: Duration, guard: &LockGuard, contender: &AnyL
     let start = BootInstant::now();
     while BootInstant::now().since(start) < duration {
         // The attempt comes first, so that a lease that expires during it is reported as lost.
-        let attempt = contender.try_lock(guard.key().as_str()).await;
+        let attempt = contender.try_lock(guard.key().as_str()).await.optional();
         let after = BootInstant::now().since(start);
         let lost = guard.loss_reason();
         assert!(lost.is_none(), "a renewed lock must be held forever; it was lost after {after:?}: {lost:?}");

@@ -2,7 +2,7 @@
 
 use std::{future, time::Duration};
 
-use lock_core::{AnyLocker, ErrorKind, Key, MultiGuard, Waiting};
+use lock_core::{AnyLocker, ErrorKind, Key, MultiGuard, inspect::Waiting};
 use tokio::time;
 
 use crate::{AnyFixture, steps::*};
@@ -54,15 +54,17 @@ async fn a_busy_second_key_leaves_the_first_free(fx: &AnyFixture) {
     let locker = client(fx).await;
     let other = client(fx).await;
     let busy = take(&other, &second).await;
-    let attempt = locker.try_lock_all([second.as_str(), first.as_str()]).await;
+    let attempt = locker.try_lock_all([second.as_str(), first.as_str()]).await.optional();
     assert!(
         matches!(attempt, Ok(None)),
         "{second:?} is held by another client; an attempt on both returned {attempt:?}"
     );
     release(take(&other, &first).await).await;
     if locker.capabilities().waiting != Waiting::Never {
-        let waited =
-            locker.try_lock_all_for([&first, &second].map(Key::as_str), Duration::from_millis(20)).await;
+        let waited = locker
+            .lock_all_timeout([&first, &second].map(Key::as_str), Duration::from_millis(20))
+            .await
+            .optional();
         assert!(
             matches!(waited, Ok(None)),
             "{second:?} is held by another client; a wait for both returned {waited:?}"

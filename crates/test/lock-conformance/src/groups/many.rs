@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, Key, LockGuard, Scope};
+use lock_core::{AnyLocker, Key, LockGuard, inspect::Scope};
 use test_cluster::scaled;
 use tokio::{sync::Semaphore, task::JoinSet, time};
 
@@ -88,6 +88,9 @@ async fn concurrent_attempts_get_independent_results(fx: &AnyFixture) {
 }
 
 async fn try_all(locker: &AnyLocker, keys: &[Key]) -> Vec<Option<LockGuard>> {
-    join_all(keys.iter().map(async |key| locker.try_lock(key.as_str()).await.expect("the servers are up")))
-        .await
+    join_all(
+        keys.iter()
+            .map(async |key| locker.try_lock(key.as_str()).await.optional().expect("the servers are up")),
+    )
+    .await
 }

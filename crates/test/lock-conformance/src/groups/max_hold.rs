@@ -3,7 +3,7 @@
 use std::{future, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use lock_core::{ErrorKind, LossReason, Once, Run, backend::BootInstant};
+use lock_core::{AnyLocker, ErrorKind, LossReason, Once, Run, Term, Traced, backend::BootInstant};
 use test_cluster::Scaled;
 use tokio::{sync::Notify, time};
 
@@ -12,6 +12,9 @@ use crate::{AnyFixture, form::Form, log, steps::*};
 
 properties! {
     a_hung_holder_loses_only_its_overdue_lock [Servers],
+    a_guard_can_have_its_own_limit,
+    a_guard_can_outlast_the_limit_of_its_locker [Servers],
+    readers_that_waited_together_have_separate_limits [Servers, Waiting, Shared],
     the_hold_time_counts_from_the_grant [Servers],
     an_unpolled_release_does_not_escape_the_limit [Servers],
     every_form_stops_at_the_limit_and_frees_its_keys [Servers, Waiting],
@@ -52,6 +55,56 @@ async fn a_hung_holder_loses_only_its_overdue_lock(fx: &AnyFixture) {
     assert_rejected(runtime.run(hung.release()), ErrorKind::Lost, "maximum hold time");
     runtime.run(locker.close());
     release(next).await;
+}
+
+/// `limit_hold` frees only the keys of its guard, on a locker without a limit. A lock that can't expire rejects it.
+async fn a_guard_can_have_its_own_limit(fx: &AnyFixture) {
+    let keys = Form::SeveralKeys.keys(&fresh_key());
+    let locker = AnyLocker::new(client_with(fx, &short_ttl()).await.observed(Traced));
+    let unlimited = take(&locker, &fresh_key()).await;
+    let hung = with_retries(|| locker.try_lock_all(&keys)).await.expect("the keys are free");
+    let start = BootInstant::now();
+    let limited = hung.limit_hold(SHORT_LIMIT.get());
+    if unlimited.remaining() == Duration::MAX {
+        assert_rejected(limited, ErrorKind::Unsupported, "maximum hold time");
+        return;
+    }
+    limited.expect("the locks are held");
+    within("the loss of the locks", SHORT_LIMIT.get() + GRACE.get(), hung.lost()).await;
+    assert!(BootInstant::now() >= start.after(SHORT_LIMIT.get()), "the locks must last until their limit");
+    let contender = client(fx).await;
+    for key in &keys {
+        release(take_within(TTL.get() + GRACE.get(), &contender, key).await).await;
+        let guard = hung.guard(key.as_str()).expect("the guard has each key");
+        assert_rejected(guard.limit_hold(Duration::MAX), ErrorKind::Lost, "maximum hold time");
+    }
+    release(unlimited).await;
+}
+
+/// `limit_hold` replaces the locker's limit, even with a later one.
+async fn a_guard_can_outlast_the_limit_of_its_locker(fx: &AnyFixture) {
+    let locker = client_with(fx, &long_ttl().with_max_hold(SHORT_LIMIT.get() * 2)).await;
+    let extended = take(&locker, &fresh_key()).await;
+    extended.limit_hold(HANG_TIMEOUT.get()).expect("the lock is held");
+    soon("the loss of a newer lock", take(&locker, &fresh_key()).await.lost()).await;
+    release(extended).await;
+}
+
+/// Readers can share one lease. An overdue reader doesn't affect the other, and doesn't keep the key after it.
+async fn readers_that_waited_together_have_separate_limits(fx: &AnyFixture) {
+    let key = fresh_key();
+    let (locker, other) = (client_with(fx, &short_ttl()).await, client(fx).await);
+    let writer = take(&other, &key).await;
+    let (hung, healthy, ()) = tokio::join!(locker.lock_shared(&key), locker.lock_shared(&key), async {
+        time::sleep(Duration::from_millis(200)).await; // why: both readers should be waiting
+        release(writer).await;
+    });
+    let (hung, healthy) = (hung.expect("the key is free"), healthy.expect("the key is free"));
+    hung.limit_hold(Duration::from_millis(50)).expect("the lock is held");
+    soon("the loss of the limited reader", hung.lost()).await;
+    assert_eq!(hung.loss_reason(), Some(LossReason::MaxHold));
+    release(healthy).await;
+    release(take_within(TTL.get() + GRACE.get(), &other, &key).await).await;
 }
 
 /// A waiter gets the key of a hung holder only after that lock is lost, and its wait doesn't count as hold time.
@@ -150,9 +203,10 @@ async fn an_overrun_is_recorded_while_the_job_hangs(fx: &AnyFixture) {
     let limit = SHORT_LIMIT.get() * 2;
     let other = client(fx).await;
     let mut runtime = BlockedRuntime::new();
-    let locker = runtime.run(client_with(fx, &long_ttl().with_max_hold(limit)));
+    let locker = runtime.run(client(fx));
     let once = runtime.run(locker.once(key.as_str(), &Run::named("1")));
     let Ok(Once::Mine(job)) = once else { panic!("the run is pending: {once:?}") };
+    job.limit_hold(limit).expect("the lock is held");
     let history = || async { other.run_history(key.as_str()).await.expect("the servers respond") };
     let failure = eventually("a record of the overrun", limit + SOON.get(), || async {
         history().await.failed(None).cloned().ok_or("there is none")
@@ -166,11 +220,12 @@ async fn an_overrun_is_recorded_while_the_job_hangs(fx: &AnyFixture) {
 /// A leader that reaches the limit doesn't win the next election, even if the standby has to poll.
 async fn a_standby_takes_over_from_a_hung_leader(fx: &AnyFixture) {
     let key = fresh_key();
-    let hung = client_with(fx, &long_ttl().with_max_hold(SHORT_LIMIT.get() * 2)).await;
+    let hung = client(fx).await;
     let standby = client(fx).await;
     let is_leading = Notify::new();
     let mut terms = 0;
-    let hang = |_| {
+    let hang = |term: Term| {
+        term.limit_hold(SHORT_LIMIT.get() * 2).expect("the term has just started");
         terms += 1;
         assert_eq!(terms, 1, "the standby must lead next");
         is_leading.notify_one();

@@ -1,6 +1,6 @@
 //! Key names: different keys are different locks, however similar they are. Invalid keys are rejected before any I/O.
 
-use lock_core::{AnyLocker, ErrorKind, Key, Waiting, backend::Effect};
+use lock_core::{AnyLocker, ErrorKind, Key, backend::Effect, inspect::Waiting};
 
 use crate::{AnyFixture, steps::*};
 
@@ -101,7 +101,7 @@ async fn assert_invalid_names_rejected(locker: &AnyLocker) {
         if locker.capabilities().waiting != Waiting::Never {
             let waited = within(&what, SOON.get(), locker.lock(&name)).await;
             assert_fails(&what, waited, ErrorKind::InvalidInput);
-            let waited = within(&what, SOON.get(), locker.try_lock_for(&name, SOON.get())).await;
+            let waited = within(&what, SOON.get(), locker.lock_timeout(&name, SOON.get())).await;
             assert_fails(&what, waited, ErrorKind::InvalidInput);
         }
     }

@@ -3,7 +3,11 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Options, Waiting, backend::Effect};
+use lock_core::{
+    AnyLocker, ErrorKind, Evict, Options,
+    backend::Effect,
+    inspect::{Identity, Waiting},
+};
 use test_cluster::{
     Behaviour::{Delay, Pass, Stall, Swallow},
     Direction::{ToClient, ToServer},
@@ -43,7 +47,7 @@ async fn a_lost_response_leaves_nothing(fx: &AnyFixture) {
     for _ in 0..5 {
         let key = fresh_key();
         link.each(Proxy::drop_next_reply);
-        match locker.try_lock(key.as_str()).await {
+        match locker.try_lock(key.as_str()).await.optional() {
             Ok(guard) => {
                 let guard = guard.expect("no other client uses the key");
                 link.each(Proxy::drop_next_reply);

@@ -71,7 +71,7 @@ async fn a_completed_run_is_not_granted_again(fx: &AnyFixture) {
     let work = async {
         // why: lets the other client start waiting; if it starts later, that can't make the test fail
         time::sleep(Duration::from_millis(50)).await;
-        first.done_with("7 files").await
+        first.run_and_release(async |run| run.mark_done("7 files").await).await
     };
     let both = async { tokio::join!(waiting, work) };
     let (waited, finished) = within("a run with a waiter", SOON.get(), both).await;
@@ -92,7 +92,7 @@ async fn an_abandoned_run_passes_to_the_next_waiter(fx: &AnyFixture) {
     let client_b = client(fx).await;
     let run = run(1);
     let abandoned = start_run(&client_a, &key, &run).await;
-    let busy = client_b.try_once_for(key.as_str(), &run, Duration::ZERO).await;
+    let busy = client_b.once_timeout(key.as_str(), &run, Duration::ZERO).await.optional();
     assert!(matches!(busy, Ok(None)), "the run is in progress in another client: {busy:?}");
     let abandon = async {
         // why: lets the other client start waiting; if it starts later, that can't make the test fail
@@ -130,7 +130,7 @@ async fn an_at_most_once_run_never_starts_again(fx: &AnyFixture) {
     assert_ne!(first, second, "exactly one caller must start the run");
 
     let failed = start_run(&client_a, &key, &run(2).start_at_most_once().reject_period_change()).await;
-    let running = client_b.try_once_for(key.as_str(), &run(2), Duration::ZERO).await;
+    let running = client_b.once_timeout(key.as_str(), &run(2), Duration::ZERO).await.optional();
     assert!(matches!(running, Ok(None)), "the run is still in progress: {running:?}");
     failed.mark_failed("no paper").await.expect("the lock is held");
     drop(failed);
@@ -142,7 +142,7 @@ async fn an_at_most_once_run_never_starts_again(fx: &AnyFixture) {
     drop(start_run(&client_a, &key, &run(3).reject_period_change()).await);
     start_run(&client_a, &key, &run(3).start_at_most_once())
         .await
-        .done_with("sent")
+        .run_and_release(async |run| run.mark_done("sent").await)
         .await
         .expect("the lock is held");
     assert_eq!(assert_done(&client_b, &key, &run(3)).await.outcome, "sent");

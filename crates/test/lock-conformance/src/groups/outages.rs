@@ -39,13 +39,13 @@ async fn every_wait_outlasts_an_outage_at_its_start(fx: &AnyFixture) {
         ("lead", locker.lead(key(4), |_| async { true }).boxed()),
     ];
     if locker.capabilities().shared {
-        let timed = locker.try_lock_shared_for(key(5), timeout);
-        waits.push(("try_lock_shared_for", timed.map_ok(|guard| guard.is_some()).boxed()));
+        let timed = locker.lock_shared_timeout(key(5), timeout);
+        waits.push(("lock_shared_timeout", timed.map_ok(|_| true).boxed()));
         waits.push(("lock_shared", locker.lock_shared(key(6)).map_ok(|_| true).boxed()));
     }
     if locker.capabilities().runs {
-        let timed = locker.try_once_for(key(7), &run, timeout);
-        waits.push(("try_once_for", timed.map_ok(|once| once.is_some()).boxed()));
+        let timed = locker.once_timeout(key(7), &run, timeout);
+        waits.push(("once_timeout", timed.map_ok(|_| true).boxed()));
         waits.push(("once", locker.once(key(8), &run).map_ok(|_| true).boxed()));
     }
     let (names, waits): (Vec<_>, Vec<_>) = waits.into_iter().unzip();
@@ -128,7 +128,7 @@ async fn half_open_connections_do_not_pile_up(fx: &AnyFixture) {
 
     let link = Link::of(fx);
     let locker = link.client(fx, &long_ttl().with_request_timeout(TTL.get() / 4)).await;
-    let attempt = async || locker.try_lock(fresh_key().as_str()).await.map(drop);
+    let attempt = async || locker.try_lock(fresh_key().as_str()).await.optional().map(drop);
     // A secondary lock has its own client, which may use the same server.
     let max_connections = if locker.capabilities().secondary { 2 * MAX_PER_CLIENT } else { MAX_PER_CLIENT };
     for _ in 0..max_connections + 2 {

@@ -109,7 +109,7 @@ async fn a_flood_of_attempts_costs_no_lock(fx: &AnyFixture) {
         let (locker, key) = (locker.clone(), busy.key().clone());
         callers.spawn(async move {
             while Instant::now() < end {
-                match locker.try_lock(key.as_str()).await {
+                match locker.try_lock(key.as_str()).await.optional() {
                     Ok(guard) => assert!(guard.is_none(), "{key:?} is held by another client"),
                     Err(error) => {
                         assert!(error.is_transient(), "overload passes, but this doesn't: {error:?}")

@@ -2,7 +2,7 @@
 
 use std::{any::Any, time::Duration};
 
-use futures_util::{FutureExt, TryFutureExt, future::BoxFuture};
+use futures_util::{FutureExt, future::BoxFuture};
 use lock_core::{AnyLocker, Backoff, ErrorKind, Key, Once, Result, Run, Traced};
 use test_cluster::Proxy;
 use tokio::time;
@@ -50,22 +50,22 @@ impl Call {
         key: &'a Key,
         round: usize,
     ) -> BoxFuture<'a, Result<Option<Guard>>> {
-        fn erase<T: Send + 'static>(guard: Option<T>) -> Option<Guard> {
-            guard.map(|guard| Box::new(guard) as Guard)
+        fn erase<T: Send + 'static>(result: Result<T>) -> Result<Option<Guard>> {
+            result.map(|guard| Box::new(guard) as Guard).optional()
         }
         let key = key.as_str();
         match self {
-            Self::ReadOrWrite if round.is_multiple_of(2) => locker.try_lock_shared(key).map_ok(erase).boxed(),
-            Self::Lock | Self::ReadOrWrite => locker.try_lock(key).map_ok(erase).boxed(),
-            Self::LockAll => locker.try_lock_all([key.to_owned(), format!("{key}-2")]).map_ok(erase).boxed(),
-            Self::Permit => async move { locker.permits(key, 1).try_acquire().await.map(erase) }.boxed(),
+            Self::ReadOrWrite if round.is_multiple_of(2) => locker.try_lock_shared(key).map(erase).boxed(),
+            Self::Lock | Self::ReadOrWrite => locker.try_lock(key).map(erase).boxed(),
+            Self::LockAll => locker.try_lock_all([key.to_owned(), format!("{key}-2")]).map(erase).boxed(),
+            Self::Permit => async move { erase(locker.permits(key, 1).try_acquire().await) }.boxed(),
             Self::SeveralPermits => {
-                async move { locker.permits(key, 2).try_acquire_many(2).await.map(erase) }.boxed()
+                async move { erase(locker.permits(key, 2).try_acquire_many(2).await) }.boxed()
             }
             Self::Once => async move {
-                let once = locker.try_once(key, &Run::named("first")).await?;
-                assert!(!matches!(once, Some(Once::Done(_))), "no run was marked as done");
-                Ok(erase(once))
+                let once = locker.try_once(key, &Run::named("first")).await;
+                assert!(!matches!(once, Ok(Once::Done(_))), "no run was marked as done");
+                erase(once)
             }
             .boxed(),
         }
@@ -168,8 +168,7 @@ async fn an_unconfirmed_cleanup_does_not_hang_a_call(fx: &AnyFixture) {
     link.each(|proxy| proxy.intercept(0));
     drop(guard);
     becomes("the release", true, || Ok(link.front.proxies().iter().any(Proxy::has_intercepted))).await;
-    match within("try_lock", SOON.get(), locker.try_lock(key.as_str())).await {
-        Ok(guard) => assert!(guard.is_some(), "no other client holds {key:?}"),
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{error:?}"),
+    if let Err(error) = within("try_lock", SOON.get(), locker.try_lock(key.as_str())).await {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "no other client holds {key:?}: {error:?}");
     }
 }

@@ -3,6 +3,7 @@
 mod cost;
 mod faults;
 mod queue;
+mod resize;
 mod searches;
 mod several;
 mod spy;
@@ -16,7 +17,11 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::join_all};
-use lock_core::{AnyLocker, ErrorKind, Key, LockGuard, Permit, Result, Scope, Waiting, backend::Backend};
+use lock_core::{
+    AnyLocker, ErrorKind, Key, LockGuard, Permit, Result,
+    backend::Backend,
+    inspect::{Scope, Waiting},
+};
 use rand::RngExt;
 use rustix::process::Signal;
 use tokio::{
@@ -25,7 +30,7 @@ use tokio::{
     time,
 };
 
-use self::{cost::*, faults::*, queue::*, searches::*, several::*, spy::Spy};
+use self::{cost::*, faults::*, queue::*, resize::*, searches::*, several::*, spy::Spy};
 use crate::{AnyFixture, agent::Agent, handoff::Handoff, steps::*};
 
 /// How long a permit queue can take to notice a permit that became free without a notification. A waiter polls once per
@@ -42,6 +47,8 @@ properties! {
     waiters_for_permits_are_served_in_order_of_arrival [FairPermits, Notifications],
     try_acquire_does_not_overtake_waiters [FairPermits, Notifications, Servers],
     clients_may_use_different_permit_counts,
+    a_backlog_follows_the_count_and_keeps_its_order [Waiting],
+    a_request_for_several_permits_follows_the_count [Waiting],
     invalid_semaphores_are_rejected,
     permits_and_direct_locks_exclude_each_other [Waiting],
     close_fails_waiters_and_leaves_no_tickets [Waiting],
@@ -72,7 +79,7 @@ properties! {
 
 /// Acquires a permit that must be free.
 async fn take(locker: &AnyLocker, name: &Key, count: usize) -> Permit {
-    match locker.permits(name.as_str(), count).try_acquire().await {
+    match locker.permits(name.as_str(), count).try_acquire().await.optional() {
         Ok(Some(permit)) => permit,
         other => panic!("one of {count} permits of {name:?} must be free; an attempt returned {other:?}"),
     }
@@ -86,13 +93,18 @@ async fn take_within(timeout: Duration, locker: &AnyLocker, name: &Key, count: u
         return acquired.unwrap_or_else(|error| panic!("a wait for a permit of {name:?}: {error:?}"));
     }
     eventually(&format!("a free permit of {name:?}"), timeout, || async {
-        permits.try_acquire().await.map_err(|error| error.to_string())?.ok_or_else(|| "none".to_owned())
+        permits
+            .try_acquire()
+            .await
+            .optional()
+            .map_err(|error| error.to_string())?
+            .ok_or_else(|| "none".to_owned())
     })
     .await
 }
 
 async fn assert_all_held(locker: &AnyLocker, name: &Key, count: usize) {
-    let attempt = locker.permits(name.as_str(), count).try_acquire().await;
+    let attempt = locker.permits(name.as_str(), count).try_acquire().await.optional();
     assert!(
         matches!(attempt, Ok(None)),
         "all {count} permits of {name:?} are held; an attempt returned {attempt:?}"
@@ -146,10 +158,9 @@ async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
                 let polls = rand::rng().random_range(1..30);
                 let timeout = Duration::from_micros(rand::rng().random_range(0..5_000));
                 let result = match round % 3 {
-                    0 if can_wait => Some(permits.acquire().await.map(Some)),
+                    0 if can_wait => Some(permits.acquire().await),
                     1 if can_wait => {
-                        let waited = time::timeout(timeout, dropped_after(polls, permits.acquire())).await;
-                        waited.ok().flatten().map(|waited| waited.map(Some))
+                        time::timeout(timeout, dropped_after(polls, permits.acquire())).await.ok().flatten()
                     }
                     _ => time::timeout(timeout, dropped_after(polls, permits.try_acquire()))
                         .await
@@ -157,7 +168,7 @@ async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
                         .flatten(),
                 };
                 let Some(result) = result else { continue };
-                let Some(permit) = result.expect("the servers respond") else { continue };
+                let Some(permit) = result.optional().expect("the servers respond") else { continue };
                 let is_held = &held[permit.slot()];
                 assert!(
                     !is_held.swap(true, Ordering::SeqCst),
@@ -191,14 +202,8 @@ async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
     let held = take(&holder, &name, 1).await;
     for time in [Duration::ZERO, Duration::from_millis(20)] {
         let permits = locker.permits(name.as_str(), 1);
-        let waited = within("a short wait for a permit", SOON.get(), permits.try_acquire_for(time)).await;
-        assert!(
-            matches!(waited, Ok(None)),
-            "the only permit is held; a wait of {time:?} returned {waited:?}"
-        );
-        let error =
-            assert_fails("a wait for a held permit", permits.acquire_timeout(time).await, ErrorKind::Busy);
-        assert_eq!(error.key(), Some(&name), "the error must include the semaphore's name");
+        let waited = within("a short wait for a permit", SOON.get(), permits.acquire_timeout(time)).await;
+        assert_fails("a wait for a held permit", waited, ErrorKind::Busy);
     }
     release(held).await;
     let acquired = holder.permits(name.as_str(), 1).acquire_timeout(SOON.get()).await;
@@ -299,7 +304,7 @@ async fn try_acquire_does_not_overtake_waiters(fx: &AnyFixture) {
     let handoff = Handoff::of_permit();
     for permit in held {
         release(permit).await;
-        let attempt: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await;
+        let attempt: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await.optional();
         assert!(
             matches!(attempt, Ok(None)),
             "a waiter is next, but an attempt returned {attempt:?}; {handoff}"

@@ -8,8 +8,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use lock_core::{
-    AnyLocker, BlockingGuard, BlockingLocker, ErrorKind, Evict, Key, LockGuard, LockHolder, Result,
-    backend::Effect,
+    AnyLocker, BlockingLocker, ErrorKind, Evict, Key, LockGuard, Result, backend::Effect,
+    blocking::BlockingGuard, inspect::LockHolder,
 };
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -62,7 +62,7 @@ properties! {
 
 /// Acquires a shared lock on a key that no writer has requested.
 async fn read(locker: &AnyLocker, key: &Key) -> LockGuard {
-    match locker.try_lock_shared(key).await {
+    match locker.try_lock_shared(key).await.optional() {
         Ok(Some(guard)) => guard,
         Err(error) if error.is_transient() => read_within(SOON.get(), locker, key).await,
         other => panic!("no writer has {key:?}, so a reader must get it; the attempt returned {other:?}"),
@@ -101,8 +101,8 @@ async fn shared_locks_are_supported_as_declared(fx: &AnyFixture) {
         release(guard).await;
     } else {
         let results: [Result<Option<LockGuard>>; 3] = [
-            locker.try_lock_shared(&key).await,
-            locker.try_lock_shared_for(&key, SOON.get()).await,
+            locker.try_lock_shared(&key).await.optional(),
+            locker.lock_shared_timeout(&key, SOON.get()).await.optional(),
             locker.lock_shared(&key).await.map(Some),
         ];
         for result in results {
@@ -123,7 +123,7 @@ async fn readers_overlap_and_exclude_a_writer(fx: &AnyFixture) {
     let client_b = client(fx).await;
     let writer: LockGuard = take(&client_a, &key).await;
     for locker in [&client_a, &client_b] {
-        let attempt: Result<Option<LockGuard>> = locker.try_lock_shared(&key).await;
+        let attempt: Result<Option<LockGuard>> = locker.try_lock_shared(&key).await.optional();
         assert!(matches!(attempt, Ok(None)), "a writer holds {key:?}, but a reader got {attempt:?}");
     }
     let written = writer.fencing_token();
@@ -216,8 +216,6 @@ async fn timeout_and_scoped_forms_lock_in_shared_mode(fx: &AnyFixture) {
     let client_b = client(fx).await;
     let writer: LockGuard = take(&client_a, &key).await;
     let short = Duration::from_millis(20);
-    let waited = within("a short wait", SOON.get(), client_b.try_lock_shared_for(&key, short)).await;
-    assert!(matches!(waited, Ok(None)), "a writer holds {key:?}, but a reader got {waited:?}");
     let waited = within("a short wait", SOON.get(), client_b.lock_shared_timeout(&key, short)).await;
     assert_eq!(assert_fails("a wait behind a writer", waited, ErrorKind::Busy).key(), Some(&key));
     release(writer).await;
@@ -244,12 +242,12 @@ async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
             let others: [BlockingGuard; 3] = [
                 client_b.lock_shared(&key)?,
                 client_b.lock_shared_timeout(&key, SOON.get())?,
-                client_b.try_lock_shared(&key)?.expect("only readers hold the key"),
+                client_b.try_lock_shared(&key).expect("only readers hold the key"),
             ];
             assert!(scoped.is_shared() && others.iter().all(BlockingGuard::is_shared), "{others:?}");
             Ok(())
         })?;
-        let writer: BlockingGuard = client_a.try_lock(&key)?.expect("all readers have released the key");
+        let writer: BlockingGuard = client_a.try_lock(&key).expect("all readers have released the key");
         let waited = client_b.lock_shared_timeout(&key, Duration::from_millis(20));
         assert_fails("a wait behind a writer", waited, ErrorKind::Busy);
         writer.release()

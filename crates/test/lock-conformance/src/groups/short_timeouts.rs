@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, Key, Waiting};
+use lock_core::{AnyLocker, Key, inspect::Waiting};
 use test_cluster::timing::TIMED_OUT;
 use tokio::{task::JoinSet, time};
 
@@ -90,7 +90,7 @@ async fn cancel_repeatedly(locker: &AnyLocker, keys: &[Key], rounds: usize) {
         callers.spawn(async move {
             let attempt = async || match number % 2 {
                 0 if can_wait => locker.lock(key.as_str()).await.map(Some),
-                _ => locker.try_lock(key.as_str()).await,
+                _ => locker.try_lock(key.as_str()).await.optional(),
             };
             for polls in (1..5).cycle().skip(number).take(rounds) {
                 if let Ok(Some(result)) = time::timeout(TIMEOUT, dropped_after(polls, attempt())).await {

@@ -41,8 +41,8 @@ async fn a_client_connects_acquires_holds_and_releases(fx: &AnyFixture) {
     let link = Link::of(fx);
     link.each(|proxy| proxy.set(ToClient, Delay(LATENCY)));
     let locker = succeeded("connecting", fx.connect(&link.address, &Options::default()).await);
-    let guard =
-        succeeded("an acquire", locker.try_lock(fresh_key().as_str()).await).expect("the key is free");
+    let guard = succeeded("an acquire", locker.try_lock(fresh_key().as_str()).await.optional())
+        .expect("the key is free");
     assert_held_for(std::slice::from_ref(&guard), LONGER_THAN_A_LEASE).await;
     succeeded("a release", guard.release().await);
 }
@@ -63,7 +63,8 @@ async fn a_waiter_gets_the_key(fx: &AnyFixture) {
 async fn a_permit_is_acquired(fx: &AnyFixture) {
     let link = Link::of(fx);
     let permits = slowed_client(fx, &link).await.permits(fresh_key().as_str(), 2);
-    let permit = succeeded("an acquire", permits.try_acquire().await).expect("the permits are free");
+    let permit =
+        succeeded("an acquire", permits.try_acquire().await.optional()).expect("the permits are free");
     succeeded("a release", permit.release().await);
 }
 

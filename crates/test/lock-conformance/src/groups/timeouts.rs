@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{Result, backend::BootInstant};
+use lock_core::{ErrorKind, Result, backend::BootInstant};
 use tokio::{runtime, sync::oneshot, task::JoinSet, time};
 
 use crate::{AnyFixture, steps::*};
@@ -18,31 +18,27 @@ properties! {
     errors_in_paused_time_name_the_cause [Servers, Processes, Waiting],
 }
 
-/// With a timeout of zero, the call acquires a free key and returns `None` for a held one.
+/// With a timeout of zero, the call acquires a free key and fails for a held one.
 async fn a_timeout_of_zero_makes_one_attempt(fx: &AnyFixture) {
     let key = fresh_key();
     let holder = client(fx).await;
     let other = client(fx).await;
-    let guard = holder.try_lock_for(key.as_str(), Duration::ZERO).await.expect("an attempt on a free key");
-    let guard = guard.unwrap_or_else(|| panic!("{key:?} is free, so one attempt must acquire it"));
-    let result = within("a wait of zero", SOON.get(), other.try_lock_for(key.as_str(), Duration::ZERO)).await;
-    assert!(
-        matches!(result, Ok(None)),
-        "{key:?} is held, so one attempt must be rejected; it returned {result:?}"
-    );
+    let guard = holder.lock_timeout(key.as_str(), Duration::ZERO).await.expect("the key is free");
+    let result = within("a wait of zero", SOON.get(), other.lock_timeout(key.as_str(), Duration::ZERO)).await;
+    assert_fails("one attempt on a held key", result, ErrorKind::Busy);
     release(guard).await;
 }
 
-/// A wait for a key that stays held returns `None`, not before its timeout and not long after.
+/// A wait for a key that stays held fails, not before its timeout and not long after.
 async fn a_short_timeout_is_honored(fx: &AnyFixture) {
     let key = fresh_key();
     let holder = client(fx).await;
     let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let start = BootInstant::now();
-    let result = within("a wait of 200 ms", SOON.get(), other.try_lock_for(key.as_str(), SHORT)).await;
+    let result = within("a wait of 200 ms", SOON.get(), other.lock_timeout(key.as_str(), SHORT)).await;
     let waited = BootInstant::now().since(start);
-    assert!(matches!(result, Ok(None)), "a wait for a held key must return None; it returned {result:?}");
+    assert_fails("a wait for a held key", result, ErrorKind::Busy);
     assert!(waited >= SHORT, "a wait of {SHORT:?} must not return after only {waited:?}");
     release(guard).await;
     assert_no_traces(fx, &key, SOON.get()).await;
@@ -54,16 +50,15 @@ async fn a_key_freed_in_time_is_acquired(fx: &AnyFixture) {
     let holder = client(fx).await;
     let other = client(fx).await;
     for timeout in [2 * SOON.get(), Duration::MAX] {
-        let guard = holder.try_lock_for(key.as_str(), timeout).await.expect("an attempt on a free key");
-        let guard = guard.unwrap_or_else(|| panic!("{key:?} is free, so the wait must acquire it"));
-        let wait = async { other.try_lock_for(key.as_str(), timeout).await.expect("the wait") };
+        let guard = holder.lock_timeout(key.as_str(), timeout).await.expect("the key is free");
+        let wait = other.lock_timeout(key.as_str(), timeout);
         let hold = async {
             time::sleep(SHORT / 2).await;
             release(guard).await;
         };
         let (acquired, ()) =
             within("a wait for a key that is released", SOON.get(), async { tokio::join!(wait, hold) }).await;
-        release(acquired.unwrap_or_else(|| panic!("{key:?} was freed long before the timeout"))).await;
+        release(acquired.expect("the key was freed long before the timeout")).await;
     }
 }
 
@@ -82,16 +77,16 @@ async fn wakeups_do_not_extend_the_timeout(fx: &AnyFixture) {
             // The next attempt follows the release so closely that a notified waiter finds the key held.
             let (released, next) = tokio::join!(guard.release(), holder.try_lock(churn_key.as_str()));
             released.expect("the key must still be held");
-            guard = match next.expect("an attempt") {
+            guard = match next.optional().expect("an attempt") {
                 Some(guard) => guard,
                 None => acquire(&holder, &churn_key).await,
             };
         }
         release(guard).await;
     });
-    let wait = other.try_lock_for(key.as_str(), 5 * SHORT);
-    let waited = within("a wait of 1 s among many wake-ups", SOON.get(), wait).await.expect("the wait");
-    drop(waited);
+    let wait = other.lock_timeout(key.as_str(), 5 * SHORT);
+    let waited = within("a wait of 1 s among many wake-ups", SOON.get(), wait).await;
+    drop(waited.optional().expect("the wait"));
     stop.send(()).expect("the task runs until it is stopped");
     within("the churn", SOON.get(), churn).await.expect("the churn");
     assert_no_traces(fx, &key, SOON.get()).await;
@@ -106,10 +101,11 @@ async fn waiters_that_leave_do_not_extend_the_timeout(fx: &AnyFixture) {
     let mut earlier_waiters = JoinSet::new();
     for number in 1..=20 {
         let (other, key) = (other.clone(), key.clone());
-        earlier_waiters.spawn(async move { other.try_lock_for(key.as_str(), number * SHORT / 5).await });
+        earlier_waiters
+            .spawn(async move { other.lock_timeout(key.as_str(), number * SHORT / 5).await.optional() });
     }
-    let wait = other.try_lock_for(key.as_str(), 5 * SHORT);
-    let waited = within("a wait of 1 s behind others", SOON.get(), wait).await;
+    let wait = other.lock_timeout(key.as_str(), 5 * SHORT);
+    let waited = within("a wait of 1 s behind others", SOON.get(), wait).await.optional();
     assert!(matches!(waited, Ok(None)), "{key:?} was held all the time; the wait returned {waited:?}");
     for result in earlier_waiters.join_all().await {
         assert!(matches!(result, Ok(None)), "{key:?} was held all the time; a wait returned {result:?}");
@@ -135,7 +131,7 @@ async fn errors_in_paused_time_name_the_cause(fx: &AnyFixture) {
             check("holder", locker.holder(guard.key().as_str()).await);
         }
         check("release", guard.release().await);
-        check("try_lock", locker.try_lock(fresh_key().as_str()).await);
+        check("try_lock", locker.try_lock(fresh_key().as_str()).await.optional());
         check("lock", locker.lock(fresh_key().as_str()).await);
         time::resume();
         locker.close().await;

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_core::{Capabilities, Error, ErrorKind, FencingToken, Key, Result, backend::ReleaseListener};
+use lock_core::{
+    Error, ErrorKind, FencingToken, Key, Result, backend::ReleaseListener, inspect::Capabilities,
+};
 use lock_register::{Page, Register, State, Versioned};
 use parking_lot::Mutex;
 

@@ -11,7 +11,7 @@ use crate::steps::*;
 pub async fn retry_after_is_passed_on(gateway: &Gateway, locks: &AnyLocker) {
     let mut response = Some(("429\r\nretry-after: 7", ""));
     gateway.set(move |_, _| response.take());
-    let error = locks.try_lock(fresh_key().as_str()).await.expect_err("the request was throttled");
+    let error = locks.try_lock(fresh_key().as_str()).await.optional().expect_err("the request was throttled");
     assert_eq!((error.kind(), error.retry_after()), (ErrorKind::Unavailable, Some(Duration::from_secs(7))));
 }
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Key, LockGuard, Options};
+use lock_core::{AnyLocker, ErrorKind, Evict, Key, LockGuard, Options, inspect::Identity};
 use lock_register::{Register, RegisterLocker, Registered, State};
 use parking_lot::MutexGuard;
 use test_cluster::timing::TIMED_OUT;
@@ -84,7 +84,7 @@ impl<R: Register> Client<R> {
     async fn delay_acquire(&self, key: &Key) -> (State, Option<R::Version>) {
         self.script().next.push_back(Fault::Delay);
         eventually("an acquiring write", HANG_TIMEOUT.get(), || async {
-            let attempt = self.locks.try_lock_for(key.as_str(), Duration::ZERO).await;
+            let attempt = self.locks.lock_timeout(key.as_str(), Duration::ZERO).await.optional();
             self.script().delayed.take().ok_or_else(|| format!("{attempt:?}"))
         })
         .await
@@ -245,7 +245,9 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
         }
         let locks: AnyLocker = Client::new(register, &long_ttl()).locks;
         let attempt =
-            soon("one attempt", with_retries(|| locks.try_lock(key.as_str()))).await.expect("a response");
+            soon("one attempt", with_retries(|| async { locks.try_lock(key.as_str()).await.optional() }))
+                .await
+                .expect("a response");
         let guard = attempt.unwrap_or_else(|| panic!("a dead holder has kept its key: {clock:?}"));
         assert!(
             !dead.is_held() && guard.fencing_token() > dead.fencing_token(),
@@ -273,9 +275,11 @@ pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<
         let key = fresh_key();
         let contender: AnyLocker = Client::new(register, &long_ttl()).locks;
         let dead: LockGuard = holder.die_holding(&key).await;
-        let attempt =
-            soon("an attempt with a timeout", with_retries(|| contender.try_lock_for(key.as_str(), timeout)))
-                .await;
+        let attempt = soon(
+            "an attempt with a timeout",
+            with_retries(|| async { contender.lock_timeout(key.as_str(), timeout).await.optional() }),
+        )
+        .await;
         assert!(matches!(attempt, Ok(None)), "{dead:?} is still held, but the attempt returned {attempt:?}");
         check_warning(&key, "timed out behind a holder").unwrap_or_else(|missing| panic!("{missing}"));
         holder.script().then = Fault::None;

@@ -2,6 +2,8 @@
 
 use std::future;
 
+use lock_core::OptionalExt;
+
 use super::*;
 
 const TTL: Duration = Duration::from_secs(30);
@@ -24,7 +26,7 @@ impl Fixture {
     }
 
     async fn try_lock(&self) -> lock_core::Result<Option<LockGuard>> {
-        self.locker.try_lock(self.key.as_str()).await
+        self.locker.try_lock(self.key.as_str()).await.optional()
     }
 
     async fn take(&self) -> LockGuard {

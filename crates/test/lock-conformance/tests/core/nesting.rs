@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use futures_util::FutureExt;
 use lock_conformance::assert_rejected;
-use lock_core::{AnyLocker, Effect, Result, Traced};
+use lock_core::{AnyLocker, Effect, OptionalExt, Result, Traced};
 
 use super::*;
 
@@ -25,13 +25,13 @@ fn assert_nested(result: Result<impl Debug>) {
 async fn wrappers_blocking_calls_and_run_see_the_scope() -> Result<()> {
     let locks = locker();
     let wrapper = AnyLocker::from(locks.observed(Traced));
-    let guard = locks.try_lock(KEY).await?.expect("the key is free");
-    let inner = async |_: &LockGuard| wrapper.try_lock_for(KEY, BRIEFLY).await;
+    let guard = locks.try_lock(KEY).await.expect("the key is free");
+    let inner = async |_: &LockGuard| wrapper.lock_timeout(KEY, BRIEFLY).await.optional();
     assert_nested(guard.run_and_release(async |_| locks.with_lock("between", inner).await).await);
-    assert_nested(locks.blocking().with_lock(KEY, |_| wrapper.blocking().try_lock_for(KEY, BRIEFLY)));
+    assert_nested(locks.blocking().with_lock(KEY, |_| wrapper.blocking().lock_timeout(KEY, BRIEFLY)));
     assert_nested(locks.blocking().lead(KEY, |_| wrapper.blocking().lead(KEY, |_| ()))?);
-    assert_nested(locks.lock(KEY).await?.run(locks.try_lock_for(KEY, BRIEFLY)).await?);
-    assert_nested(locks.lock_all([KEY]).await?.run(locks.try_lock_for(KEY, BRIEFLY)).await?);
+    assert_nested(locks.lock(KEY).await?.run(locks.lock_timeout(KEY, BRIEFLY)).await?);
+    assert_nested(locks.lock_all([KEY]).await?.run(locks.lock_timeout(KEY, BRIEFLY)).await?);
     Ok(())
 }
 
@@ -40,7 +40,7 @@ async fn lock_all_fails_before_it_waits_for_an_earlier_key() -> Result<()> {
     let locks = locker();
     let (_earlier, guard) = (locks.lock("a").await?, locks.lock("b").await?);
     assert_nested(guard.run(soon("the call", locks.lock_all(["a", "b"]))).await?);
-    assert_nested(guard.run(locks.try_lock_all_for(["a", "b"], BRIEFLY)).await?);
+    assert_nested(guard.run(locks.lock_all_timeout(["a", "b"], BRIEFLY)).await?);
     Ok(())
 }
 
@@ -54,7 +54,7 @@ async fn a_wait_for_permits_fails_only_if_its_scopes_leave_too_few() -> Result<(
         locks.permits("other", 1).acquire().await?.release().await?;
         let rest = permits.acquire_many(2).await?;
         assert_nested(rest.run(permits.acquire_timeout(BRIEFLY)).await?);
-        assert!(rest.run(permits.try_acquire_for(Duration::ZERO)).await??.is_none());
+        assert!(rest.run(permits.acquire_timeout(Duration::ZERO)).await?.optional()?.is_none());
         rest.run(locks.permits(KEY, 4).acquire()).await??.release().await
     };
     first.run(first.run(work)).await??
@@ -64,9 +64,9 @@ async fn a_wait_for_permits_fails_only_if_its_scopes_leave_too_few() -> Result<(
 async fn calls_that_cannot_wait_for_themselves_are_not_rejected() -> Result<()> {
     let locks = locker();
     let work = async |_: &LockGuard| {
-        assert!(locks.try_lock(KEY).await?.is_none());
-        assert!(locks.try_lock_for(KEY, Duration::ZERO).await?.is_none());
-        assert!(locks.try_lock_all_for([KEY], Duration::ZERO).await?.is_none());
+        assert!(locks.try_lock(KEY).await.optional()?.is_none());
+        assert!(locks.lock_timeout(KEY, Duration::ZERO).await.optional()?.is_none());
+        assert!(locks.lock_all_timeout([KEY], Duration::ZERO).await.optional()?.is_none());
         locker().lock(KEY).await?.release().await
     };
     locks.with_lock(KEY, work).await?;
@@ -106,7 +106,7 @@ fn another_task_that_the_work_happens_to_run_can_wait() -> anyhow::Result<()> {
     let waiter = runtime.spawn(async move { other.lock(KEY).await?.release().await });
     locks.blocking().with_lock(KEY, |_| {
         runtime.block_on(tokio::task::yield_now());
-        assert_nested(runtime.block_on(locks.try_lock_for(KEY, BRIEFLY)));
+        assert_nested(runtime.block_on(locks.lock_timeout(KEY, BRIEFLY)));
         anyhow::Ok(())
     })?;
     Ok(runtime.block_on(waiter)??)

@@ -3,7 +3,10 @@
 use std::mem;
 
 use futures_util::FutureExt;
-use lock_core::{AcquireEnd, AcquireOutcome, AnyLocker, HoldEnd, HoldOutcome, LossReason, Observer};
+use lock_core::{
+    AnyLocker, LossReason, OptionalExt,
+    observe::{AcquireEnd, AcquireOutcome, HoldEnd, HoldOutcome, Observer},
+};
 use parking_lot::Mutex;
 
 use super::*;
@@ -95,7 +98,7 @@ async fn releases_and_dropped_guards_are_reported() {
     time::sleep(DELAY).await; // why: the observer must report this duration
     guard.release().await.unwrap();
     log.assert_events("Released+");
-    drop(observed.try_lock(KEY).await.unwrap().unwrap());
+    drop(observed.try_lock(KEY).await.unwrap());
     log.assert_events("started, acquired, Dropped");
     let guard = observed.lock(KEY).await.unwrap();
     drop(guard.release()); // The release is never polled, and continues in the background.
@@ -106,9 +109,9 @@ async fn releases_and_dropped_guards_are_reported() {
 async fn a_wait_is_one_acquire_however_it_ends() {
     let Fixture { observed, plain, log, .. } = Fixture::new(&Options::default());
     let other = plain.lock(KEY).await.unwrap();
-    assert!(observed.try_lock(KEY).await.unwrap().is_none());
+    assert!(observed.try_lock(KEY).await.optional().unwrap().is_none());
     log.assert_events("started, Busy");
-    assert!(observed.try_lock_for(KEY, DELAY).await.unwrap().is_none());
+    assert!(observed.lock_timeout(KEY, DELAY).await.optional().unwrap().is_none());
     log.assert_events("started, Busy+");
     let mut waiting = Box::pin(observed.lock(KEY));
     assert!(waiting.as_mut().now_or_never().is_none(), "the key is held");
@@ -116,26 +119,26 @@ async fn a_wait_is_one_acquire_however_it_ends() {
     log.assert_events("started, GivenUp+");
     drop(observed.lock(KEY)); // The future is never polled, so no acquire starts.
     log.assert_events("");
-    let (waited, ()) = tokio::join!(observed.try_lock_for(KEY, Duration::from_secs(60)), async {
+    let (waited, ()) = tokio::join!(observed.lock_timeout(KEY, Duration::from_secs(60)), async {
         time::sleep(2 * DELAY).await; // why: the observer must report this duration
         other.release().await.unwrap();
     });
     log.assert_events("started, acquired+");
-    waited.unwrap().unwrap().release().await.unwrap();
+    waited.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_is_reported_with_its_kind() {
     let Fixture { faulty, faults, log, .. } = Fixture::new(&Options::default());
     faults.next(Operation::Acquire, Fault::Error, 1);
-    faulty.try_lock(KEY).await.unwrap_err();
+    faulty.try_lock(KEY).await.optional().unwrap_err();
     log.assert_events("started, Failed(Unavailable)");
-    let guard = faulty.try_lock(KEY).await.unwrap().unwrap();
+    let guard = faulty.try_lock(KEY).await.unwrap();
     faults.next(Operation::Release, Fault::Error, 1);
     assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Unavailable);
     log.assert_events("started, acquired, Dropped");
     faulty.close().await;
-    faulty.try_lock(KEY).await.unwrap_err();
+    faulty.try_lock(KEY).await.optional().unwrap_err();
     log.assert_events("started, Failed(Closed)");
 }
 
@@ -168,7 +171,7 @@ async fn a_loss_is_reported_once_when_it_is_first_detected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_minimum_remaining_time_at_a_renewal_is_reported() {
     let Fixture { faulty, faults, log, .. } = Fixture::new(&short_ttl().with_ttl(TTL));
-    let guard = faulty.try_lock(KEY).await.unwrap().unwrap();
+    let guard = faulty.try_lock(KEY).await.unwrap();
     assert_eq!(guard.least_remaining(), None, "there was no renewal");
     becomes("a renewal", true, || Ok(guard.least_remaining().is_some())).await;
     let baseline = guard.least_remaining().unwrap();
@@ -191,12 +194,12 @@ async fn a_locker_that_can_only_try_is_observed_as_well() {
     let log = Arc::<Log>::default();
     let locker = memory(&server, &Options::default());
     let observed = AnyLocker::try_only(locker.observed(Arc::clone(&log)));
-    let guard = observed.try_lock(KEY).await.unwrap().unwrap();
-    assert!(observed.try_lock(KEY).await.unwrap().is_none());
+    let guard = observed.try_lock(KEY).await.unwrap();
+    assert!(observed.try_lock(KEY).await.optional().unwrap().is_none());
     log.assert_events("started, acquired, started, Busy");
     let backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(5)).unwrap();
     let retrying = locker.retrying(backoff).observed(Arc::clone(&log));
-    assert!(retrying.try_lock_for(KEY, DELAY).await.unwrap().is_none());
+    assert!(retrying.lock_timeout(KEY, DELAY).await.optional().unwrap().is_none());
     log.assert_events("started, Busy+");
     guard.release().await.unwrap();
 }

@@ -7,8 +7,9 @@ use std::{
 
 use futures_util::future::join_all;
 use lock_core::{
-    Capabilities, Error, Permits, Result, Scope, TokenOrder, Waiting,
+    Error, OptionalExt, Permits, Result,
     backend::{Backend, RetryPolicy, WaitingBackend, with_background},
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use tokio::runtime::Handle;
 
@@ -124,10 +125,16 @@ async fn a_failed_server_only_affects_its_own_permits() -> Result<()> {
     let fixture = Fixture::new();
     fixture.down.store(0b10, Ordering::SeqCst);
     for _ in 0..10 {
-        let held = [fixture.permits(3).try_acquire().await?, fixture.permits(3).try_acquire().await?];
+        let held = [
+            fixture.permits(3).try_acquire().await.optional()?,
+            fixture.permits(3).try_acquire().await.optional()?,
+        ];
         assert!(held.iter().all(Option::is_some), "the servers of two permits are up: {held:?}");
         // It is unknown whether the third permit is free.
-        assert_eq!(fixture.permits(3).try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(
+            fixture.permits(3).try_acquire().await.optional().unwrap_err().kind(),
+            ErrorKind::Unavailable
+        );
         for permit in held.into_iter().flatten() {
             permit.release().await?;
         }
@@ -153,7 +160,7 @@ async fn a_waiter_outlasts_servers_that_fail_if_others_have_permits() -> Result<
     assert_eq!(permit?.slot(), 0);
     // A caller that times out doesn't know whether all permits are held.
     let held_again = fixture.permits(1).acquire().await?;
-    let waited = fixture.permits(2).try_acquire_for(Duration::from_millis(20)).await;
+    let waited = fixture.permits(2).acquire_timeout(Duration::from_millis(20)).await.optional();
     assert_eq!(waited.unwrap_err().kind(), ErrorKind::Unavailable);
     held_again.release().await
 }
@@ -167,7 +174,7 @@ async fn a_wait_fails_after_one_ttl_or_its_timeout_if_all_servers_are_down() {
     assert!((10..=11).contains(&start.elapsed().as_secs()), "{:?} of paused time", start.elapsed());
     assert!(fixture.take_request_count() <= 4 * 30, "the searches must back off");
     let start = time::Instant::now();
-    let waited = fixture.permits(4).try_acquire_for(Duration::from_secs(60)).await;
+    let waited = fixture.permits(4).acquire_timeout(Duration::from_secs(60)).await.optional();
     assert_eq!((waited.unwrap_err().kind(), start.elapsed().as_secs()), (ErrorKind::Unavailable, 60));
 }
 
@@ -252,8 +259,8 @@ impl WaitingBackend for Outages {
 #[tokio::test(start_paused = true)]
 async fn a_wait_continues_if_the_slots_fail_at_different_times() -> Result<()> {
     let permits: Permits<Outages> = Locker::new(Outages::default()).permits("gpu", 2);
-    let waiting = permits.try_acquire_for(Duration::from_secs(60));
-    assert!(with_background(Handle::current(), waiting).await?.is_none(), "every slot is held");
+    let waiting = permits.acquire_timeout(Duration::from_secs(60));
+    assert!(with_background(Handle::current(), waiting).await.optional()?.is_none(), "every slot is held");
     Ok(())
 }
 
@@ -261,6 +268,6 @@ async fn a_wait_continues_if_the_slots_fail_at_different_times() -> Result<()> {
 async fn a_wait_fails_if_all_slots_stay_unreachable() {
     let outages = Outages { are_permanent: true, ..Outages::default() };
     let permits: Permits<Outages> = Locker::new(outages).permits("gpu", 2);
-    let waiting = permits.try_acquire_for(Duration::from_secs(60));
+    let waiting = permits.acquire_timeout(Duration::from_secs(60));
     assert_eq!(with_background(Handle::current(), waiting).await.unwrap_err().kind(), ErrorKind::Unavailable);
 }

@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lock_core::{
-    AnyLocker, Capabilities, Error, FencingToken, Result, Scope, TokenOrder, Waiting,
+    AnyLocker, Error, FencingToken, OptionalExt, Result,
     backend::{
         AcquireReply, Claim, Effect, LeaseStore, Mode, ReleaseListener, Released, Renewal, WaitingStore,
         with_background,
     },
+    inspect::{Capabilities, Scope, TokenOrder, Waiting},
 };
 use tokio::{runtime::Handle, time::Instant};
 
@@ -137,7 +138,10 @@ async fn retry_after_is_honored_despite_notifications() -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn endless_notifications_cause_no_busy_loop() {
     let locks = scripted(|request, _| if request < 250 { BUSY } else { Ok(granted()) }).await;
-    assert!(matches!(locks.try_lock_for("a", TTL).await, Ok(None)), "the waiter sent too many requests");
+    assert!(
+        matches!(locks.lock_timeout("a", TTL).await.optional(), Ok(None)),
+        "the waiter sent too many requests"
+    );
 }
 
 #[tokio::test(start_paused = true)]

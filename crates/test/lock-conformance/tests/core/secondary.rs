@@ -2,7 +2,7 @@
 
 use futures_util::{FutureExt, future::join_all};
 use lock_conformance::{assert_rejected, served, wait};
-use lock_core::{AnyLocker, Secondary};
+use lock_core::{AnyLocker, OptionalExt, Secondary};
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn key() -> Key {
 async fn a_caller_that_gives_up_on_the_secondary_releases_the_primary() {
     let sides = Sides::new();
     let _old = sides.old.lock(KEY).await.unwrap();
-    assert!(sides.both.try_lock(KEY).await.unwrap().is_none());
+    assert!(sides.both.try_lock(KEY).await.optional().unwrap().is_none());
     assert_eq!(sides.servers[0].traces(&key()), 0);
 
     let waiter = wait(&sides.both, KEY);
@@ -63,7 +63,7 @@ async fn an_attempt_that_is_no_longer_polled_keeps_neither_lock() {
     for side in [new, old] {
         soon("the lock", side.lock(KEY)).await.unwrap().release().await.unwrap();
     }
-    assert!(attempt.await.unwrap().is_some_and(|guard| guard.is_held()));
+    assert!(attempt.await.unwrap().is_held());
 }
 
 #[tokio::test]
@@ -147,6 +147,6 @@ async fn the_gates_of_a_semaphore_follow_its_name() {
     let both = memory(&sides.servers[0], &Options::default()).also_locking(secondary);
     for gate in ["collect", "drain"] {
         let _old = sides.old.lock(&format!("gpu.old#{gate}")).await.unwrap();
-        assert!(both.try_lock(&format!("gpu#{gate}")).await.unwrap().is_none());
+        assert!(both.try_lock(&format!("gpu#{gate}")).await.optional().unwrap().is_none());
     }
 }

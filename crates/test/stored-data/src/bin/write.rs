@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
         let nightly = Run::every(DAY).at(UNIX_EPOCH + 20_800 * DAY);
         for (key, run) in [("nightly", nightly), ("release", Run::named("1.9"))] {
             let Once::Mine(guard) = locks.once(key, &run).await? else { bail!("the server has data") };
-            guard.done_with("exit code 0").await?;
+            guard.run_and_release(async |run| run.mark_done("exit code 0").await).await?;
         }
         println!("has_runs = true");
     }

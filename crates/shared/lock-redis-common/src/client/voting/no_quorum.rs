@@ -1,6 +1,6 @@
 //! Combines the failures of several servers into one error.
 
-use lock_core::{Error, ErrorKind, backend::note_paused_time};
+use lock_core::{__private::note_paused_time, Error, ErrorKind};
 
 use crate::client::voting::votes::{majority, prevents_majority};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, select_all};
-use lock_core::{Permit, Result, TokenOrder};
+use lock_core::{Permit, Result, inspect::TokenOrder};
 use tokio::{task::JoinHandle, time};
 
 use super::{release, spy::Spy, take_all};

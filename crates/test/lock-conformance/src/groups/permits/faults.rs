@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::Options;
+use lock_core::{OptionalExt, Options};
 use test_cluster::{Behaviour::Delay, Direction::ToClient, Proxy, timing::TIMED_OUT};
 use tokio::time;
 
@@ -18,11 +18,11 @@ pub(super) async fn a_wait_for_a_permit_retries_its_first_search(fx: &AnyFixture
     let spy = Spy::new(client(fx).await);
     let permits = spy.permits(&fresh_key(), 1);
     spy.fail_next(1);
-    permits.try_acquire().await.expect_err("an attempt is not retried");
+    permits.try_acquire().await.optional().expect_err("an attempt is not retried");
     spy.fail_next(2);
     release(permits.acquire().await.expect("the failures have passed")).await;
     spy.fail_next(2);
-    let waited = permits.try_acquire_for(HANG_TIMEOUT.get()).await;
+    let waited = permits.acquire_timeout(HANG_TIMEOUT.get()).await.optional();
     release(waited.expect("the failures have passed").expect("the permit is free")).await;
 }
 
@@ -60,7 +60,14 @@ pub(super) async fn a_slow_waiter_keeps_its_turn(fx: &AnyFixture) {
     time::sleep(4 * LATENCY).await; // why: lets the waiter poll, which shows it how slow the responses are
     release(held).await;
     let compete = async {
-        while fast.permits(name.as_str(), 1).try_acquire().await.expect("the servers respond").is_none() {
+        while fast
+            .permits(name.as_str(), 1)
+            .try_acquire()
+            .await
+            .optional()
+            .expect("the servers respond")
+            .is_none()
+        {
             time::sleep(Duration::from_millis(20)).await; // why: limits the load
         }
     };

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, HolderPage, LockHolder, Permit, Permits, Result};
+use lock_core::{
+    AnyLocker, OptionalExt, Permit, Permits, Result,
+    inspect::{HolderPage, LockHolder},
+};
 use test_cluster::Behaviour::{Pass, Stall};
 use tokio::{
     sync::Barrier,
@@ -28,7 +31,8 @@ pub(super) async fn n_callers_always_fit_into_n_permits(fx: &AnyFixture) {
         let permits = lockers[index].permits(name.as_str(), 4);
         callers.spawn(async move {
             for round in 0..15 {
-                let attempt: Option<Permit> = permits.try_acquire().await.expect("the servers respond");
+                let attempt: Option<Permit> =
+                    permits.try_acquire().await.optional().expect("the servers respond");
                 let Some(permit) = attempt else {
                     panic!("round {round}: four callers must fit into four permits")
                 };

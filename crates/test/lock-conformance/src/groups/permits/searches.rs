@@ -3,13 +3,13 @@
 use std::{pin::Pin, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use lock_core::{Permit, Result};
+use lock_core::{ErrorKind, Permit, Result};
 use tokio::task::coop::unconstrained;
 
 use super::{release, spy::Spy, take, take_all, take_within};
 use crate::{
     AnyFixture,
-    steps::{SOON, client, dropped_after, fresh_key, within},
+    steps::{SOON, assert_fails, client, dropped_after, fresh_key, within},
 };
 
 /// The searches that a burst of callers starts before the first response.
@@ -22,9 +22,9 @@ fn started<F: Future>(call: F) -> Pin<Box<F>> {
     call
 }
 
-fn assert_refused(results: Vec<Result<Option<Permit>>>) {
+fn assert_refused(results: Vec<Result<Permit>>) {
     for result in results {
-        assert!(matches!(result, Ok(None)), "all permits are held; a call returned {result:?}");
+        assert_fails("a call while all permits are held", result, ErrorKind::Busy);
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) async fn concurrent_callers_share_their_searches(fx: &AnyFixture) {
     let spy = Spy::new(client(fx).await);
     let permits = spy.permits(&name, 1);
     let pause = spy.pause_responses().await;
-    let calls = || [permits.try_acquire().boxed(), permits.try_acquire_for(Duration::from_nanos(1)).boxed()];
+    let calls = || [permits.try_acquire().boxed(), permits.acquire_timeout(Duration::from_nanos(1)).boxed()];
     let calls: Vec<_> = (0..1_000).flat_map(|_| calls()).map(started).collect();
     drop(pause);
     assert_refused(join_all(calls).await);
@@ -59,7 +59,7 @@ pub(super) async fn an_earlier_search_does_not_refuse_a_later_caller(fx: &AnyFix
     };
     let (earlier, later) = tokio::join!(join_all((0..FIRST_SEARCHES).map(|_| permits.try_acquire())), later);
     assert_refused(earlier);
-    release(later.expect("the servers respond").expect("the permit was free before the call")).await;
+    release(later.expect("the permit was free before the call")).await;
 }
 
 /// Forty concurrent callers of one locker get all of forty permits, and more of them search as permits are found.
@@ -70,7 +70,7 @@ pub(super) async fn a_burst_of_callers_gets_free_permits_concurrently(fx: &AnyFi
     let calls: Vec<_> = (0..40).map(|_| started(permits.try_acquire())).collect();
     drop(pause);
     let results = join_all(calls).await.into_iter();
-    let held = results.map(|result| result.expect("the servers respond").expect("every caller fits"));
+    let held = results.map(|result| result.expect("every caller fits"));
     join_all(held.map(release)).await;
     let most = spy.most_in_flight();
     assert!(most > FIRST_SEARCHES, "at most {most} requests were in flight");
@@ -87,11 +87,11 @@ pub(super) async fn an_unpolled_search_blocks_no_permit(fx: &AnyFixture) {
     // The second call has found and locked a permit.
     spy.wait_for_responses(2).await;
     let other = within("an attempt", SOON.get(), permits.try_acquire()).await;
-    let other = other.expect("the servers respond").expect("one permit is free");
+    let other = other.expect("one permit is free");
     release(take_within(SOON.get(), &client(fx).await, &name, 2).await).await;
     release(other).await;
     let [_, second] = unpolled;
-    release(second.await.expect("the servers respond").expect("both permits are free")).await;
+    release(second.await.expect("both permits are free")).await;
 }
 
 /// At whichever poll concurrent calls are dropped, all permits are available to other clients once `close` returns.

@@ -18,7 +18,7 @@ async fn request_both(locker: &AnyLocker, name: &Key) -> JoinHandle<Result<Multi
 
 async fn wait_until_held(locker: &AnyLocker, key: &Key) {
     eventually(&format!("{key:?} to be held"), HANG_TIMEOUT.get(), || async {
-        let Some(guard) = locker.try_lock(key.as_str()).await.expect("the servers respond") else {
+        let Some(guard) = locker.try_lock(key.as_str()).await.optional().expect("the servers respond") else {
             return Ok(());
         };
         guard.release().await.expect("the lock must still be held");
@@ -40,9 +40,9 @@ pub(super) async fn try_acquire_many_gets_all_or_none(fx: &AnyFixture) {
         }
     }
     let _first = take(&other, &name, 1).await;
-    let attempt = permits.try_acquire_many(3).await;
+    let attempt = permits.try_acquire_many(3).await.optional();
     assert!(matches!(attempt, Ok(None)), "only two permits are free; an attempt returned {attempt:?}");
-    let attempt = other.permits(name.as_str(), 3).try_acquire_many(2).await;
+    let attempt = other.permits(name.as_str(), 3).try_acquire_many(2).await.optional();
     let rest =
         attempt.expect("the servers respond").expect("the failed attempt must have released its permits");
     assert_eq!(rest.slots(), [1, 2]);
@@ -63,8 +63,10 @@ pub(super) async fn one_of_several_attempts_gets_the_permits(fx: &AnyFixture) {
         let name = fresh_key();
         let semaphores: Vec<_> = lockers.iter().map(|locker| locker.permits(name.as_str(), 4)).collect();
         let attempts = join_all(semaphores.iter().map(|permits| permits.try_acquire_many(3))).await;
-        let granted: Vec<MultiPermit> =
-            attempts.into_iter().filter_map(|attempt| attempt.expect("the servers respond")).collect();
+        let granted: Vec<MultiPermit> = attempts
+            .into_iter()
+            .filter_map(|attempt| attempt.optional().expect("the servers respond"))
+            .collect();
         assert!(granted.len() <= 1, "there are only four permits: {granted:?}");
         successes += granted.len();
     }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use lock_core::{
-    AnyLocker, Capabilities, Error, ErrorKind, Key, LockGuard, Locker, Permit, Permits, Result,
+    AnyLocker, Error, ErrorKind, Key, LockGuard, Locker, Permit, Permits, Result,
     backend::{
         Backend, BoxFuture, PermitOffer, PermitQueue, PermitWaiter, RetryPolicy, Semaphore, Ticket,
         WaitingBackend,
     },
+    inspect::Capabilities,
 };
 use parking_lot::Mutex;
 use tokio::{

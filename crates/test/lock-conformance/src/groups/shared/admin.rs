@@ -2,7 +2,10 @@
 
 use std::collections::HashSet;
 
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Key, LockGuard, LockHolder, Scope};
+use lock_core::{
+    AnyLocker, ErrorKind, Evict, Key, LockGuard,
+    inspect::{Identity, LockHolder, Scope},
+};
 
 use super::read;
 use crate::{
@@ -113,7 +116,7 @@ pub(super) async fn an_eviction_depends_on_the_described_reader(fx: &AnyFixture)
         let holder: LockHolder = current_holder(&operator, &key).await;
         let come_and_go = async {
             loop {
-                drop(locker.try_lock_shared(&key).await);
+                drop(locker.try_lock_shared(&key).await.optional());
                 tokio::task::yield_now().await;
             }
         };

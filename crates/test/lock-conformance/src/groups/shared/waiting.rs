@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, Key, LockGuard, Options, Result, Scope};
+use lock_core::{AnyLocker, Key, LockGuard, Options, Result, inspect::Scope};
 use rustix::process::Signal;
 use test_cluster::Scaled;
 use tokio::{task::JoinSet, time};
@@ -35,7 +35,7 @@ async fn unless_the_writer_stalls<F: Future<Output = Result<(), String>>>(scenar
 /// Waits until a writer that is waiting for `key` keeps new readers out.
 async fn wait_until_readers_are_blocked(locker: &AnyLocker, key: &Key) {
     eventually("a waiting writer to stop new readers", 2 * SOON.get(), || async {
-        let Some(guard) = locker.try_lock_shared(key).await.expect("the servers respond") else {
+        let Some(guard) = locker.try_lock_shared(key).await.optional().expect("the servers respond") else {
             return Ok(());
         };
         release(guard).await;

@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use lock_core::{
-    Capabilities, Error, Result, Run,
+    Error, OptionalExt, Result, Run,
     backend::{Backend, RetryPolicy, WaitingBackend},
+    inspect::Capabilities,
 };
 use tracing::{Instrument, Span};
 
@@ -30,7 +31,7 @@ impl Backend for Troubled {
         match self.attempts.fetch_add(1, Relaxed) {
             0 => Err(Error::recovery_pause("the server has restarted", DELAY)),
             1 => Ok(None),
-            _ => self.locks.try_lock(key).await,
+            _ => self.locks.try_lock(key).await.optional(),
         }
     }
 
@@ -60,11 +61,11 @@ impl WaitingBackend for Troubled {
 async fn a_wait_for_a_permit_is_one_acquire_however_it_ends() -> Result<()> {
     let Fixture { observed, plain, log, .. } = Fixture::new(&Options::default());
     let (permits, others) = (observed.permits(KEY, 2), plain.permits(KEY, 2).acquire_many(2).await?);
-    assert!(permits.try_acquire().await?.is_none());
-    assert!(permits.try_acquire_many(2).await?.is_none());
+    assert!(permits.try_acquire().await.optional()?.is_none());
+    assert!(permits.try_acquire_many(2).await.optional()?.is_none());
     log.assert_events("started, Busy, started, Busy");
     permits.acquire_timeout(DELAY).await.unwrap_err();
-    assert!(observed.blocking().permits(KEY, 2).try_acquire_for(DELAY)?.is_none());
+    assert!(observed.blocking().permits(KEY, 2).acquire_timeout(DELAY).optional()?.is_none());
     log.assert_events("started, Busy+, started, Busy+");
     time::timeout(2 * DELAY, permits.acquire()).await.unwrap_err();
     time::timeout(2 * DELAY, permits.acquire_many(2)).await.unwrap_err();
@@ -84,7 +85,7 @@ async fn each_caller_of_a_semaphore_reports_an_outage() {
     let Fixture { observed, server, log, .. } = Fixture::new(&short_ttl());
     let permits = observed.permits(KEY, 2);
     server.pause();
-    permits.try_acquire().await.unwrap_err();
+    permits.try_acquire().await.optional().unwrap_err();
     log.assert_events("started, Failed(Unavailable)+");
     let _ = tokio::join!(permits.acquire(), permits.acquire_timeout(DELAY), permits.acquire_many(2));
     log.assert_events(&["started, ".repeat(3), "Failed(Unavailable)+, ".repeat(3)].concat());
@@ -117,9 +118,9 @@ async fn a_permit_is_reported_in_the_span_of_its_caller() -> Result<()> {
 #[tokio::test]
 async fn a_recovery_pause_and_a_takeover_are_part_of_one_acquire() -> Result<()> {
     let log = Arc::<Log>::default();
-    troubled(&log).try_lock(KEY).await?.expect("a takeover").release().await?;
+    troubled(&log).try_lock(KEY).await.expect("a takeover").release().await?;
     log.assert_events("started, acquired+, Released");
-    troubled(&log).permits(KEY, 1).try_acquire().await?.expect("a takeover").release().await?;
+    troubled(&log).permits(KEY, 1).try_acquire().await.expect("a takeover").release().await?;
     log.assert_events("started, acquired+, Released");
     Ok(())
 }
@@ -131,7 +132,7 @@ async fn a_wrapper_around_an_observed_locker_reports_one_acquire() -> Result<()>
     let secondary = memory(&MemoryServer::default(), &Options::default()).observed(Arc::clone(&log));
     for wrapper in [AnyLocker::new(observed.retrying(backoff)), observed.also_locking(secondary).into()] {
         let other = plain.lock(KEY).await?;
-        assert!(wrapper.try_lock_for(KEY, DELAY).await?.is_none());
+        assert!(wrapper.lock_timeout(KEY, DELAY).await.optional()?.is_none());
         log.assert_events("started, Busy+");
         other.release().await?;
         wrapper.lock(KEY).await?.release().await?;
@@ -167,7 +168,7 @@ async fn a_candidate_reports_an_outage_while_it_keeps_trying() {
 #[tokio::test]
 async fn a_job_that_fails_before_it_tries_the_lock_is_reported() {
     let log = Arc::<Log>::default();
-    troubled(&log).try_once_for(KEY, &Run::named("1"), DELAY / 2).await.unwrap_err();
+    troubled(&log).once_timeout(KEY, &Run::named("1"), DELAY / 2).await.optional().unwrap_err();
     log.assert_events("started, Failed(Unavailable)+");
 }
 

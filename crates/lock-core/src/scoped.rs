@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     backend::traits::{Backend, WaitingBackend},
-    error::{Error, Result},
+    error::{Error, OptionalExt, Result},
     guard::LockGuard,
     locker::Locker,
     nesting::Scope,
@@ -136,8 +136,8 @@ impl<B: Backend> Locker<B> {
     ///
     /// # Errors
     ///
-    /// Any error of [`try_lock`](Self::try_lock), in which case `work` was not started. Once it has started, the errors
-    /// are those of [`with_lock`](Self::with_lock).
+    /// Any error of [`try_lock`](Self::try_lock) except `Busy`, in which case `work` was not started. Once it has
+    /// started, the errors are those of [`with_lock`](Self::with_lock).
     ///
     /// # Cancel safety
     ///
@@ -148,7 +148,7 @@ impl<B: Backend> Locker<B> {
         key: impl AsRef<str>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        let Some(guard) = self.try_lock(key.as_ref()).await? else { return Ok(None) };
+        let Some(guard) = self.try_lock(key.as_ref()).await.optional()? else { return Ok(None) };
         guard.run_and_release(work).await.map(Some)
     }
 }
