@@ -82,8 +82,8 @@ impl<B: WaitingBackend> Permits<B> {
     ///
     /// # Errors
     ///
-    /// - [`Busy`](ErrorKind::Busy): the servers reported that too few permits are free, and they were not acquired in
-    ///   time. The permits that were already acquired are released in the background.
+    /// - [`Busy`](ErrorKind::Busy): the servers reported that too few permits are free, and the call didn't get `n`
+    ///   permits in time. Those that it had already acquired are released in the background.
     /// - Any error of [`acquire_many`](Self::acquire_many).
     ///
     /// # Cancel safety

@@ -13,8 +13,8 @@ use crate::{
 impl<B: WaitingBackend> Permits<B> {
     /// Changes the number of permits for this value and its clones. Sends no request.
     ///
-    /// The calls that are already waiting use the new count, and keep their order. A count of 0 pauses the semaphore:
-    /// `acquire` waits until you raise the count again, and `try_acquire` fails with
+    /// The calls that are already waiting use the new count, and those to `acquire` keep their order. A count of 0
+    /// pauses the semaphore: `acquire` waits until you raise the count again, and `try_acquire` fails with
     /// [`Busy`](crate::ErrorKind::Busy).
     ///
     /// The count is not stored on the servers. Keep it in your configuration or database, and call this method in every
@@ -22,11 +22,10 @@ impl<B: WaitingBackend> Permits<B> {
     ///
     /// # What is not guaranteed
     ///
-    /// - Holders keep their permits. After you lower the count, the holders of the permits above it don't count toward
-    ///   it, so the semaphore can have more holders than `count` until they have finished.
+    /// - Holders keep their permits. If you lower the count to 2, holders with an [index](crate::Permit::slot) of 2 or
+    ///   more don't count toward it, so there can be more than two holders until they have finished.
     /// - A call whose request is already in flight can still get a permit under the previous count.
-    /// - After a lowering or a pause, a waiting [`acquire_many`](Self::acquire_many) starts over at the back of the
-    ///   queue.
+    /// - If you lower the count, a waiting [`acquire_many`](Self::acquire_many) starts over at the back of the queue.
     /// - The waiters of this process join the servers' queue again, so those of other processes can overtake them once.
     ///
     /// # Examples

@@ -208,7 +208,7 @@ async fn a_detached_lock_is_resumed_once_or_expires() -> anyhow::Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_lost_and_freed_at_its_hold_limit() -> Result<()> {
+async fn a_lock_is_lost_and_freed_at_its_hold_limit() -> lock_core::Result<()> {
     let locks = TestLocker::new();
     let hung = locks.lock("job").await?;
     hung.limit_hold(Duration::from_secs(1))?;
