@@ -218,8 +218,11 @@ impl Redis {
     /// one `<field>=<value>` per field.
     pub fn dump(&self) -> Result<Vec<(String, String)>> {
         let mut connection = self.connect(COMMAND_TIMEOUT.get())?;
-        let mut texts =
-            |command: &[&str]| anyhow::Ok(check_response(command, connection.call(command)?)?.texts());
+        let mut texts = |command: &[&str]| match check_response(command, connection.call(command)?)? {
+            // The key has expired since it was listed.
+            Value::Nil => anyhow::Ok(Vec::new()),
+            response => Ok(response.texts()),
+        };
         let mut entries = Vec::new();
         for name in texts(&["KEYS", "*"])? {
             let values = match texts(&["TYPE", &name])?.concat().as_str() {
