@@ -79,7 +79,7 @@ async fn contend(label: &str, locks: AnyLocker, should_spin: bool) -> u64 {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
     let locks = TryLocker::new();
-    let report = locks.try_lock("nightly-report").await.expect("no other task holds this key");
+    let report = locks.try_lock("nightly-report").await?;
     if locks.try_lock("nightly-report").await.optional()?.is_none() {
         println!("The nightly report is already running, so try_lock fails with Busy and we skip it.\n");
     }

@@ -49,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
 
     println!("Why a lock needs an owner check: another client deletes the winner's lock with a plain DEL.");
     let () = redis::cmd("DEL").arg(&name).query_async(&mut connection).await?;
-    let second = locks.try_lock("order").await.expect("the key was just deleted");
+    let second = locks.try_lock("order").await?;
     println!(
         "  Two buyers now think that they hold the lock, with fencing tokens {} and {}.",
         guard.fencing_token(),

@@ -20,7 +20,7 @@ async fn lock_fence_works_with_a_sqlx_pool() -> Result<()> {
     assert!(locks.try_lock("orders/42").await.optional()?.is_none(), "the transaction is still open");
     transaction.commit().await?;
 
-    let _next = locks.try_lock("orders/42").await.expect("the transaction has committed");
+    let _next = locks.try_lock("orders/42").await?;
     let error = fence().execute(&mut *pool.begin().await?).await.expect_err("the token is stale");
     assert_eq!(error.as_database_error().and_then(|error| error.code()).as_deref(), Some("LOST0"));
     Ok(())

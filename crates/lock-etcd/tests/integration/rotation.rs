@@ -56,7 +56,7 @@ async fn locks_and_waiters_survive_auth_enable() -> Result<()> {
     let early = waiter(&locks, "a", 1).await;
     lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?.auth_enable().await?;
     guard.verify().await?;
-    let other = locks.try_lock("b").await.expect("the key is free");
+    let other = locks.try_lock("b").await?;
     let late = waiter(&locks, "b", 1).await;
     for (guard, waiting) in [(guard, early), (other, late)] {
         guard.release().await?;

@@ -124,7 +124,7 @@ async fn undone_claims_are_capped_at_ten_thousand() -> Result<()> {
     for _ in 0..2 {
         // The acquire is retried, so the release has to expect a delayed request.
         proxy.drop_next_reply();
-        locks.try_lock(KEY).await.expect("the key is free").release().await?;
+        locks.try_lock(KEY).await?.release().await?;
         ensure!(
             redis.command(&["ZCARD", UNDONE])?.as_int() == Some(10_000),
             "exactly one old claim must be removed"

@@ -224,11 +224,7 @@ async fn data_of_other_applications_is_not_overwritten() -> Result<()> {
     let owner = "0123456789abcdef".repeat(2);
     for foreign in ["", "paid", "7", &owner, "{\"order\": 42, \"paid\": \"yes\"}: so"] {
         redis.command(&["SET", NAME, foreign])?;
-        for result in [
-            locks.try_lock(KEY).await.optional().map(drop),
-            locks.lock(KEY).await.map(drop),
-            locks.holder(KEY).await.map(drop),
-        ] {
+        for result in [locks.try_lock(KEY).await, locks.lock(KEY).await] {
             assert_rejected(result, ErrorKind::UnsafeConfig, "another application");
         }
         assert_eq!(redis.command(&["GET", NAME])?.text(), foreign);

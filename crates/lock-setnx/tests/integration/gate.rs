@@ -17,7 +17,7 @@ const UNCONFIRMED: &str = "cannot confirm that the server is still the primary";
 
 /// Acquires and releases a free key, without waiting for a pause.
 async fn cycle(locks: &SetnxLocker, key: &str) -> lock_setnx::Result<()> {
-    locks.lock_timeout(key, Duration::ZERO).await.expect("the key is free").release().await
+    locks.lock_timeout(key, Duration::ZERO).await?.release().await
 }
 
 /// Checks that the server grants nothing because of a pause, and returns that error.

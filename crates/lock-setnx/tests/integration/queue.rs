@@ -193,7 +193,7 @@ async fn abandoned_queue_expires() -> Result<()> {
         Ok(redis.command(&["TIME"])?.texts()[0].parse::<u64>()? > expiry / 1000)
     })
     .await;
-    locks.try_lock(KEY).await.expect("the key is free").release().await?;
+    locks.try_lock(KEY).await?.release().await?;
     let fence = redis.command(&["GET", FENCE])?.text();
     ensure!(fence.parse::<u64>().is_ok(), "{fence}");
     Ok(())

@@ -203,7 +203,7 @@ async fn try_lock_waits_out_the_holder_of_a_deleted_record() -> Result<()> {
     assert!(locks.holder("leader").await?.is_some());
     server.lock().clear();
     let start = Instant::now();
-    let guard = locks.try_lock("leader").await.expect("the key is free after one TTL");
+    let guard = locks.try_lock("leader").await?;
     assert!(start.elapsed() >= state.ttl && Some(guard.fencing_token()) > state.token, "{guard:?}");
     Ok(())
 }

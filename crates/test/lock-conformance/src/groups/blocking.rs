@@ -47,7 +47,7 @@ async fn blocking_recipes_give_up_on_a_held_key(fx: &AnyFixture) {
     let locks = client(fx).await.blocking();
     let calls = move || -> Result<()> {
         let (key, run, timeout) = (fresh_key(), Run::named("1"), Duration::ZERO);
-        let guard = locks.try_lock_all([&key]).expect("the key is free");
+        let guard = locks.try_lock_all([&key])?;
         guard.verify()?;
         assert!(locks.lock_timeout(&key, timeout).optional()?.is_none());
         assert_fails("a wait for a held key", locks.lock_all_timeout([&key], timeout), ErrorKind::Busy);
@@ -59,12 +59,12 @@ async fn blocking_recipes_give_up_on_a_held_key(fx: &AnyFixture) {
         drop(guard);
         assert!(matches!(locks.try_once(&key, &run)?, BlockingOnce::Mine(_)));
         let permits = locks.permits(&key, 1);
-        let permit = permits.try_acquire().expect("the permit is free");
+        let permit = permits.try_acquire()?;
         assert_fails("a wait for a held permit", permits.acquire_timeout(timeout), ErrorKind::Busy);
         let permits = locks.permits(&key, 3);
         assert!(permits.try_acquire_many(3).optional()?.is_none());
         assert!(permits.acquire_many_timeout(3, timeout).optional()?.is_none());
-        let rest = permits.try_acquire_many(2).expect("two permits are free");
+        let rest = permits.try_acquire_many(2)?;
         assert!(rest.slots() == [1, 2] && rest.fencing_tokens().len() == 2 && !rest.wait_lost(timeout));
         permit.release().and(rest.release())
     };
@@ -129,7 +129,7 @@ async fn a_process_that_returns_with_a_guard_leaves_the_key_free(fx: &AnyFixture
 fn take_turns(holder: &BlockingLocker, other: &BlockingLocker) -> Result<()> {
     let key = fresh_key();
     drop(holder.lock(&key)?);
-    let guard: BlockingGuard = other.try_lock(&key).expect("dropping a guard must wait for the release");
+    let guard: BlockingGuard = other.try_lock(&key)?;
     guard.verify()?;
     assert_fails("a wait for a held key", holder.lock_timeout(&key, TTL.get() / 10), ErrorKind::Busy);
     guard.release()?;

@@ -242,12 +242,12 @@ async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
             let others: [BlockingGuard; 3] = [
                 client_b.lock_shared(&key)?,
                 client_b.lock_shared_timeout(&key, SOON.get())?,
-                client_b.try_lock_shared(&key).expect("only readers hold the key"),
+                client_b.try_lock_shared(&key)?,
             ];
             assert!(scoped.is_shared() && others.iter().all(BlockingGuard::is_shared), "{others:?}");
             Ok(())
         })?;
-        let writer: BlockingGuard = client_a.try_lock(&key).expect("all readers have released the key");
+        let writer: BlockingGuard = client_a.try_lock(&key)?;
         let waited = client_b.lock_shared_timeout(&key, Duration::from_millis(20));
         assert_fails("a wait behind a writer", waited, ErrorKind::Busy);
         writer.release()

@@ -25,7 +25,7 @@ fn assert_nested(result: Result<impl Debug>) {
 async fn wrappers_blocking_calls_and_run_see_the_scope() -> Result<()> {
     let locks = locker();
     let wrapper = AnyLocker::from(locks.observed(Traced));
-    let guard = locks.try_lock(KEY).await.expect("the key is free");
+    let guard = locks.try_lock(KEY).await?;
     let inner = async |_: &LockGuard| wrapper.lock_timeout(KEY, BRIEFLY).await.optional();
     assert_nested(guard.run_and_release(async |_| locks.with_lock("between", inner).await).await);
     assert_nested(locks.blocking().with_lock(KEY, |_| wrapper.blocking().lock_timeout(KEY, BRIEFLY)));

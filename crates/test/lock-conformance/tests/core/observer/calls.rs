@@ -118,9 +118,9 @@ async fn a_permit_is_reported_in_the_span_of_its_caller() -> Result<()> {
 #[tokio::test]
 async fn a_recovery_pause_and_a_takeover_are_part_of_one_acquire() -> Result<()> {
     let log = Arc::<Log>::default();
-    troubled(&log).try_lock(KEY).await.expect("a takeover").release().await?;
+    troubled(&log).try_lock(KEY).await?.release().await?;
     log.assert_events("started, acquired+, Released");
-    troubled(&log).permits(KEY, 1).try_acquire().await.expect("a takeover").release().await?;
+    troubled(&log).permits(KEY, 1).try_acquire().await?.release().await?;
     log.assert_events("started, acquired+, Released");
     Ok(())
 }
