@@ -14,8 +14,8 @@ use futures_util::future::select;
 
 use crate::{
     claim::OwnerId,
-    error::{Error, Result, no_detach},
-    guard::{Durability, Hold, LockGuard, Release},
+    error::{Result, no_detach},
+    guard::{Durability, Hold, LockGuard, Release, check_not_lost},
     key::Key,
     shard::slot::Epoch,
     token::FencingToken,
@@ -75,10 +75,6 @@ impl SplitHold {
         }
         false
     }
-
-    fn check_held(&self) -> Result<()> {
-        self.loss().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(self.key())))
-    }
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -121,7 +117,7 @@ impl Hold for SplitHold {
             }
             limits.sorted.last().map_or(Ok(()), |(latest, _)| self.hold.set_hold_limit(*latest))?;
         }
-        self.check_held()
+        check_not_lost(self)
     }
 
     fn loss(&self) -> Option<LossReason> {
@@ -134,7 +130,7 @@ impl Hold for SplitHold {
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.hold.verify().await.and_then(|()| self.check_held()) })
+        Box::pin(async { self.hold.verify().await.and_then(|()| check_not_lost(self)) })
     }
 
     fn write_record<'a>(&'a self, text: &'a str, durability: Durability) -> BoxFuture<'a, Result<()>> {

@@ -109,7 +109,7 @@ impl<B: WaitingBackend> Permits<B> {
             return Ok(MultiPermit::new(permits));
         }
         let message = format!("timed out after {timeout:?} waiting for {n} permits of a semaphore");
-        Err(Error::new(ErrorKind::Busy, message).without_effect().with_key(self.semaphore()?.name()))
+        Err(Error::busy(message, self.name()))
     }
 
     async fn wait_for_many(&self, n: usize) -> Result<MultiGuard> {

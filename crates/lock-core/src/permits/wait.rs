@@ -102,7 +102,7 @@ impl<B: WaitingBackend> Permits<B> {
             return Ok(Permit::new(guard, self.locks.id()));
         }
         let message = format!("timed out after {timeout:?} waiting for a permit of a semaphore that is full");
-        Err(Error::new(ErrorKind::Busy, message).without_effect().with_key(self.semaphore()?.name()))
+        Err(Error::busy(message, self.name()))
     }
 
     async fn wait_for_one_within(&self, timeout: Duration) -> Result<Option<LockGuard>> {
