@@ -29,7 +29,10 @@ use std::{
 use lock_core::{
     __private::{Cleanups, RunningCleanup},
     Error, FencingToken, Key, LockGuard, LossReason, Result,
-    backend::{BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, no_detach, no_records},
+    backend::{
+        BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, check_not_lost, no_detach,
+        no_records,
+    },
     movable::{ClusterName, Epoch, hold_of},
 };
 use tokio::{
@@ -291,7 +294,7 @@ impl Hold for ShardedHold {
         current.limit = at;
         current.hold.as_ref().map_or(Ok(()), |hold| hold.set_hold_limit(at))?;
         drop(current);
-        self.loss().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
+        check_not_lost(self)
     }
 
     fn loss(&self) -> Option<LossReason> {

@@ -182,6 +182,6 @@ async fn a_slow_provider_is_not_reported_as_a_slow_server() -> Result<()> {
     let locks = EtcdLocker::connect(target, long_ttl().with_request_timeout(timeout)).await?;
     password.send(("new", 2 * timeout))?;
     set_password(&etcd, "new");
-    ensure!(locks.try_lock("a").await.optional()?.is_some());
+    drop(locks.try_lock("a").await?);
     Ok(())
 }

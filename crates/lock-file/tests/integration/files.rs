@@ -172,7 +172,7 @@ fn a_locker_needs_no_runtime() {
     });
     drop(runtime);
     drop(guard);
-    assert!(locks.try_lock_now(KEY).optional().unwrap().is_some());
+    drop(locks.try_lock_now(KEY).unwrap());
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ fn a_lock_can_be_acquired_for_another_process() {
         ErrorKind::Closed,
         "the receiver is gone"
     );
-    assert!(others.try_lock_now(KEY).optional().unwrap().is_some());
+    drop(others.try_lock_now(KEY).unwrap());
 }
 
 #[tokio::test]

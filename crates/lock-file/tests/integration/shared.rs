@@ -85,7 +85,7 @@ async fn only_a_running_writer_stops_readers() {
 #[test]
 fn a_key_of_one_dot_can_be_shared() {
     let (_directory, locks) = locks();
-    assert!(locks.try_lock_shared_now(".").optional().unwrap().is_some());
+    drop(locks.try_lock_shared_now(".").unwrap());
 }
 
 /// Callers must scan in this order, so that N callers always fit into N permits.

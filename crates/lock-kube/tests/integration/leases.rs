@@ -132,7 +132,7 @@ async fn annotating_a_lease_does_not_renew_it() -> Result<()> {
     assert!(locks.lock_timeout("leader", Duration::ZERO).await.optional()?.is_none());
     tokio::time::sleep(state.ttl).await; // why: the lease has to expire
     namespace.patch("leader", &json!({ "metadata": { "annotations": { "synced": "now" } } }))?;
-    assert!(locks.lock_timeout("leader", Duration::ZERO).await.optional()?.is_some());
+    drop(locks.lock_timeout("leader", Duration::ZERO).await?);
     Ok(())
 }
 

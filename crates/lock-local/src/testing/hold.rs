@@ -10,8 +10,10 @@ use std::{
 
 use lock_core::{
     __private::fallback_runtime,
-    Error, FencingToken, Key, LockGuard, LossReason, Result,
-    backend::{BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, no_detach},
+    FencingToken, Key, LockGuard, LossReason, Result,
+    backend::{
+        BootInstant, BoxFuture, Durability, Hold, OwnerId, Release, Validity, check_not_lost, no_detach,
+    },
     inspect::LockHolder,
 };
 use parking_lot::Mutex;
@@ -85,12 +87,8 @@ impl TestHold {
         remaining
     }
 
-    fn check(&self) -> Result<()> {
-        self.loss().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(&self.key)))
-    }
-
     fn simulate_request(&self) -> Result<()> {
-        self.check()?;
+        check_not_lost(self)?;
         self.servers.check_available(&self.key)
     }
 }
@@ -113,7 +111,7 @@ impl Hold for TestHold {
     }
 
     fn set_hold_limit(&self, at: BootInstant) -> Result<()> {
-        self.check()?;
+        check_not_lost(self)?;
         let fallback: Option<Handle> = fallback_runtime();
         let _entered = fallback.as_ref().map(Handle::enter);
         // This uses tokio's clock, so that a test can advance it.

@@ -21,7 +21,7 @@ async fn a_key_that_is_lost_goes_to_the_next_waiter() {
     assert_eq!(first.release().await.unwrap_err().kind(), ErrorKind::Lost);
     assert!(locks.try_lock("a").await.optional().unwrap().is_none(), "the second guard still holds it");
     second.release().await.unwrap();
-    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
+    drop(locks.try_lock("a").await.unwrap());
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn a_slow_acquire_can_be_cancelled() {
     locks.delay(Duration::from_secs(60));
     assert!(time::timeout(Duration::from_secs(1), locks.lock("a")).await.is_err());
     locks.delay(Duration::ZERO);
-    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
+    drop(locks.try_lock("a").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,7 +144,7 @@ async fn closing_a_client_only_fails_its_own_calls() {
     let permits = client.permits("b", 1);
     let (guard, permit, ()) = tokio::join!(biased; client.lock("a"), permits.acquire(), client.close());
     assert_eq!([guard.unwrap_err().kind(), permit.unwrap_err().kind()], [ErrorKind::Closed; 2]);
-    assert!(locks.try_lock("c").await.optional().unwrap().is_some());
+    drop(locks.try_lock("c").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]

@@ -98,7 +98,7 @@ async fn the_timeout_covers_all_keys() {
     let (result, ()) = tokio::join!(locks.lock_all_timeout(["a", "b"], Duration::from_secs(10)), release);
     assert!(result.optional().unwrap().is_none());
     assert_eq!(start.elapsed().as_secs(), 10);
-    assert!(locks.try_lock("a").await.optional().unwrap().is_some());
+    drop(locks.try_lock("a").await.unwrap());
 }
 
 #[tokio::test]

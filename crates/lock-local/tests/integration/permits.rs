@@ -1,6 +1,6 @@
 //! Semaphores within one process.
 
-use lock_local::{OptionalExt, Permit};
+use lock_local::Permit;
 
 use super::*;
 
@@ -65,7 +65,7 @@ async fn a_cancelled_caller_does_not_keep_its_permit_from_others() {
             assert!(permit.is_ok());
         } else {
             drop(cancelled);
-            assert!(permits.try_acquire().await.optional().unwrap().is_some());
+            drop(permits.try_acquire().await.unwrap());
         }
     }
 }

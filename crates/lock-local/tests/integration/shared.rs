@@ -82,7 +82,7 @@ async fn the_test_locker_simulates_failures_of_readers() {
         [locks.lock_shared(KEY).await.unwrap(), locks.try_lock_shared(KEY).await.unwrap()];
     assert!(locks.lose(KEY));
     assert!(readers.iter().all(|reader| reader.is_shared() && !reader.is_held()));
-    assert!(locks.try_lock(KEY).await.optional().unwrap().is_some());
+    drop(locks.try_lock(KEY).await.unwrap());
     assert!(!locks.lose(KEY));
     locks.fail_with(Some(ErrorKind::Unavailable));
     assert_rejected(locks.lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");

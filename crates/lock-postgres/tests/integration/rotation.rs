@@ -87,6 +87,6 @@ async fn a_slow_provider_is_not_reported_as_a_slow_server() -> Result<()> {
     password.send(("new", 2 * timeout))?;
     postgres.sql("ALTER ROLE ann PASSWORD 'new'")?;
     proxy.reset_all();
-    ensure!(locks.try_lock("a").await.optional()?.is_some());
+    drop(locks.try_lock("a").await?);
     Ok(())
 }

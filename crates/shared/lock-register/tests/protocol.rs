@@ -94,9 +94,9 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 #[tokio::test]
 async fn every_call_without_a_timeout_takes_over() -> Result<()> {
     let locks = after_crash(&["a", "b", "job", "gpu#permit0"], Duration::from_millis(100))?;
-    assert!(locks.try_lock_all(["a", "b"]).await.optional()?.is_some());
+    drop(locks.try_lock_all(["a", "b"]).await?);
     assert!(matches!(locks.try_once("job", &Run::named("1")).await.optional()?, Some(Once::Mine(_))));
-    assert!(locks.permits("gpu", 1).try_acquire().await.optional()?.is_some());
+    drop(locks.permits("gpu", 1).try_acquire().await?);
     Ok(())
 }
 
@@ -188,7 +188,7 @@ async fn the_holder_of_a_deleted_or_restored_record_restores_it_when_it_releases
         assert_eq!(standby.holder("job").await?, None);
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         assert!(MemoryLocker::connect(&server, &options)?.last_run("job").await?.is_some());
-        assert!(standby.lock_timeout("job", Duration::ZERO).await.optional()?.is_some());
+        drop(standby.lock_timeout("job", Duration::ZERO).await?);
     }
     Ok(())
 }
