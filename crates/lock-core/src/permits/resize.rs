@@ -1,9 +1,10 @@
 //! Changing the number of permits while callers are waiting.
 
 use crate::{
-    backend::traits::WaitingBackend,
+    backend::{permit_queue::Semaphore, traits::WaitingBackend},
     error::Result,
-    permits::{Count, Permits, wait::contend},
+    key::Key,
+    permits::{Count, Permits, queued::MAX_TICKETS, wait::contend},
     runtime::{
         background::{background_runtime, shared_runtime},
         priority::low_priority,
@@ -26,7 +27,9 @@ impl<B: WaitingBackend> Permits<B> {
     ///   more don't count toward it, so there can be more than two holders until they have finished.
     /// - A call whose request is already in flight can still get a permit under the previous count.
     /// - If you lower the count, a waiting [`acquire_many`](Self::acquire_many) starts over at the back of the queue.
-    /// - The waiters of this process join the servers' queue again, so those of other processes can overtake them once.
+    /// - If you lower the count, the waiters of other processes can overtake those of this one. If you raise it, the
+    ///   oldest waiters keep their positions, but only for the permits that they could already use.
+    /// - Waiters need about two round trips to get one of the added permits, and start over at the next change.
     ///
     /// # Examples
     ///
@@ -54,6 +57,12 @@ impl<B: WaitingBackend> Permits<B> {
     pub fn set_count(&self, count: usize) -> Result<()> {
         let next = self.semaphore_with(count)?;
         let runtime = background_runtime().or_else(|_| shared_runtime())?;
+        // A new list joins the servers' queue at the back, so frequent changes would starve its waiters. Those that
+        // have a ticket therefore also stay in their list, if they may still use all of its permits.
+        let may_stay = |list: &Key| match Semaphore::of_wait_key(list).count() {
+            lower if lower < count => lower.min(MAX_TICKETS),
+            _ => 0,
+        };
         // The waiters move while the count is locked, so that concurrent changes leave them in the list of the last
         // one.
         self.shared.count.send_modify(|stored| {
@@ -63,7 +72,7 @@ impl<B: WaitingBackend> Permits<B> {
                 Count { current: count, highest: stored.highest.max(previous.count()).max(count).max(1) };
             let waiters = self.locks.permit_waiters();
             if let Some(contender) =
-                waiters.move_group(&self.shared.waiters, &previous.wait_key(), &next.wait_key())
+                waiters.move_group(&self.shared.waiters, &previous.wait_key(), &next.wait_key(), may_stay)
             {
                 runtime.spawn(low_priority(contend(self.locks.clone(), contender, false)));
             }

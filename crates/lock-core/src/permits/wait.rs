@@ -101,7 +101,9 @@ impl<B: WaitingBackend> Permits<B> {
         if let Some(guard) = self.observe().end(self.wait_for_one_within(timeout).await)? {
             return Ok(Permit::new(guard, self.locks.id()));
         }
-        let message = format!("timed out after {timeout:?} waiting for a permit of a semaphore that is full");
+        let state = if self.count().current == 0 { "paused" } else { "full" };
+        let message =
+            format!("timed out after {timeout:?} waiting for a permit of a semaphore that is {state}");
         Err(Error::busy(message, self.name()))
     }
 

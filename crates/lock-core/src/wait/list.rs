@@ -22,6 +22,8 @@
 //!   same key.
 //!
 //! The waiters of a [`Group`] can move to the list of another key. They all move in one step, and keep their positions.
+//! The oldest of them can also stay in one earlier list, so that its contender keeps its position on the servers. Such
+//! a waiter takes the first offer from either list, and then leaves both.
 //!
 //! A contender whose list is empty may still have a claim or a guard, so it counts as a [cleanup](Cleanups) until it is
 //! dropped or gets another waiter.
@@ -89,9 +91,17 @@ pub struct First<'a> {
     position: u64,
 }
 
-/// Waiters that move to another list together. After a move, this has their key. Lock it after the lists.
+/// Waiters that move to another list together. Lock it after the lists.
 #[derive(Debug, Default)]
-pub(crate) struct Group(Mutex<Option<Key>>);
+pub(crate) struct Group(Mutex<GroupKeys>);
+
+#[derive(Debug, Default)]
+struct GroupKeys {
+    /// The key of the waiters, if they have moved.
+    current: Option<Key>,
+    /// The key of the list in which some of them have stayed too.
+    earlier: Option<Key>,
+}
 
 #[derive(Debug)]
 struct WaitList {
@@ -232,23 +242,41 @@ impl LocalWaiters {
     }
 
     /// Moves the waiters of `group` from one list to another. If that list is new, the caller must run its contender.
+    ///
+    /// `may_stay` returns how many of them may also stay in a list. They stay in the oldest list that allows it.
     pub(crate) fn move_group(
         self: &Arc<Self>,
         group: &Arc<Group>,
         from: &Key,
         to: &Key,
+        may_stay: impl Fn(&Key) -> usize,
     ) -> Option<Contender> {
         let mut lists = self.lists.lock();
-        *group.0.lock() = Some(to.clone());
-        let old = lists.get_mut(from).filter(|_| from != to)?;
+        let mut keys = group.0.lock();
+        keys.current = Some(to.clone());
+        if from == to {
+            return None;
+        }
         let is_member = |waiter: &Waiter| waiter.group.as_ref().is_some_and(|own| Arc::ptr_eq(own, group));
-        let mut moved: BTreeMap<u64, Arc<Waiter>>;
-        (moved, old.waiters) =
-            mem::take(&mut old.waiters).into_iter().partition(|(_, waiter)| is_member(waiter));
+        let mut moved: BTreeMap<u64, Arc<Waiter>> = BTreeMap::new();
+        for key in keys.earlier.take().iter().chain([from]) {
+            let Some(old) = lists.get_mut(key) else { continue };
+            let mut members: BTreeMap<u64, Arc<Waiter>>;
+            (members, old.waiters) =
+                mem::take(&mut old.waiters).into_iter().partition(|(_, waiter)| is_member(waiter));
+            let staying = if keys.earlier.is_none() { may_stay(key).min(members.len()) } else { 0 };
+            if staying > 0 {
+                old.waiters
+                    .extend(members.iter().take(staying).map(|(at, waiter)| (*at, Arc::clone(waiter))));
+                keys.earlier = Some(key.clone());
+            }
+            self.report_departure(key, old);
+            moved.append(&mut members);
+        }
+        drop(keys);
         if moved.is_empty() {
             return None;
         }
-        self.report_departure(from, old);
         let Some(new) = lists.get_mut(to) else { return Some(self.create_list(&mut lists, to, moved)) };
         new.waiters.append(&mut moved);
         new.changed.notify_one();
@@ -314,8 +342,14 @@ struct Registration<'a> {
 impl Registration<'_> {
     /// Returns the key of the waiter's list. It can change unless the lists are locked.
     fn key(&self) -> Cow<'_, Key> {
-        let moved_to = self.waiter.group.as_ref().and_then(|group| group.0.lock().clone());
+        let moved_to = self.waiter.group.as_ref().and_then(|group| group.0.lock().current.clone());
         moved_to.map_or(Cow::Borrowed(self.key), Cow::Owned)
+    }
+
+    /// Returns the keys of all lists that the waiter may be in.
+    fn keys(&self) -> impl Iterator<Item = Cow<'_, Key>> {
+        let earlier = self.waiter.group.as_ref().and_then(|group| group.0.lock().earlier.clone());
+        earlier.map(Cow::Owned).into_iter().chain([self.key()])
     }
 
     /// Adds the waiter to the list, unless it is already there. Returns the contender if the list is new.
@@ -341,26 +375,30 @@ impl Registration<'_> {
 
     fn take_offer(&self) -> Option<LockGuard> {
         let mut lists = self.waiters.lists.lock();
-        let list = lists.get_mut(&*self.key())?;
-        list.waiters.get(&self.position)?;
-        let is_next = list.waiters.keys().next() == Some(&self.position);
-        let offer = list.offer.take_if(|offer| offer.is_open_to_all || is_next)?;
-        self.leave(list);
+        let offer = self.keys().find_map(|key| {
+            let list = lists.get_mut(&*key)?;
+            list.waiters.get(&self.position)?;
+            let is_next = list.waiters.keys().next() == Some(&self.position);
+            list.offer.take_if(|offer| offer.is_open_to_all || is_next)
+        })?;
+        self.leave(&mut lists);
         Some(offer.guard)
     }
 
-    fn leave(&self, list: &mut WaitList) {
-        if list.waiters.remove(&self.position).is_some() {
-            self.waiters.report_departure(&self.key(), list);
+    fn leave(&self, lists: &mut HashMap<Key, WaitList>) {
+        for key in self.keys() {
+            if let Some(list) = lists.get_mut(&*key)
+                && list.waiters.remove(&self.position).is_some()
+            {
+                self.waiters.report_departure(&key, list);
+            }
         }
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        if let Some(list) = self.waiters.lists.lock().get_mut(&*self.key()) {
-            self.leave(list);
-        }
+        self.leave(&mut self.waiters.lists.lock());
     }
 }
 

@@ -49,6 +49,7 @@ properties! {
     clients_may_use_different_permit_counts,
     a_backlog_follows_the_count_and_keeps_its_order [Waiting],
     a_request_for_several_permits_follows_the_count [Waiting],
+    raising_the_count_keeps_a_waiter_ahead_of_other_clients [ManyPermits, Notifications],
     invalid_semaphores_are_rejected,
     permits_and_direct_locks_exclude_each_other [Waiting],
     close_fails_waiters_and_leaves_no_tickets [Waiting],

@@ -68,7 +68,11 @@ impl Spy {
 
     /// Starts a wait for a permit, and returns once its ticket is in the queue. All permits must be held.
     pub(super) async fn enqueue(&self, name: &Key, count: usize) -> JoinHandle<Result<Permit>> {
-        let permits: Permits<SpyBackend> = self.permits(name, count);
+        self.enqueue_for(self.permits(name, count)).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), for a semaphore of this locker.
+    pub(super) async fn enqueue_for(&self, permits: Permits<SpyBackend>) -> JoinHandle<Result<Permit>> {
         let queued = self.0.backend().queued.notified();
         let mut waiter: JoinHandle<Result<Permit>> = tokio::spawn(async move { permits.acquire().await });
         tokio::select! {
@@ -77,6 +81,13 @@ impl Spy {
             result = &mut waiter => panic!("all permits are held, so the caller must wait; it got {result:?}"),
         }
         waiter
+    }
+
+    /// Changes the count of a semaphore that has a waiter, and returns once the queue has confirmed a ticket.
+    pub(super) async fn set_count(&self, permits: &Permits<SpyBackend>, count: usize) {
+        let queued = self.0.backend().queued.notified();
+        permits.set_count(count).expect("the count is valid");
+        within("queueing with the new count", 2 * SOON.get(), queued).await;
     }
 
     /// Makes the next attempt to lock a permit wait at `barrier` first.
