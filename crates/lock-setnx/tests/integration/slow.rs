@@ -68,3 +68,15 @@ async fn an_acquire_that_times_out_does_not_cost_a_held_lock() -> Result<()> {
     assert_held_for(&[guard], 12 * LATENCY).await;
     Ok(())
 }
+
+/// On the shared server of the conformance suite, other clients renew the primary's term.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn the_only_client_of_a_primary_with_a_replica_keeps_its_lock() -> Result<()> {
+    let servers = Redis::builder().start_with_replicas(1)?;
+    let proxy = Proxy::start(servers[0].address())?;
+    let guard = connect(proxy.address(), Options::default()).await?.lock(KEY).await?;
+    proxy.set(ToClient, Delay(2 * LATENCY));
+    assert_held_for(&[guard], 20 * LATENCY).await;
+    Ok(())
+}

@@ -33,7 +33,7 @@ pub(crate) struct Connections {
     /// Unresponsive connections. Their requests may still be executed, so cleanups must be sent over them too.
     retired: Vec<RetiredConnection>,
     /// The connections that were retired since the last one was opened, which is at most one for each runtime.
-    unreplaced: Vec<Connection>,
+    unreplaced: Vec<Arc<LiveConnection>>,
     last_id: u64,
     /// When a connection was last discarded, which abandons all of its requests.
     last_discarded: LastAbandoned,
@@ -130,8 +130,8 @@ impl Connections {
             if self.retired.len() == MAX_RETIRED {
                 self.retired.remove(0);
             }
-            self.unreplaced.push(live.connection.clone());
             self.retired.push(RetiredConnection { at: now, connection: live.connection.clone() });
+            self.unreplaced.push(live);
         }
     }
 
@@ -144,7 +144,7 @@ impl Connections {
     }
 
     /// Returns the retired connections that have no replacement yet.
-    pub(crate) fn awaiting_replacement(&self) -> Vec<Connection> {
+    pub(crate) fn awaiting_replacement(&self) -> Vec<Arc<LiveConnection>> {
         self.unreplaced.clone()
     }
 

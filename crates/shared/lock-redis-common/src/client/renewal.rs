@@ -18,7 +18,7 @@ use redis::Value;
 use tokio::time;
 
 use crate::{
-    client::{Node, Request, Response, connection::Connection, pool::LiveConnection},
+    client::{Node, Request, Response, pool::LiveConnection},
     protocol::scripts::Script,
 };
 
@@ -49,7 +49,13 @@ impl Node {
         let mut copies = Copies::new();
         if self.own_connection().is_none() {
             let retired = self.shared.connections.lock().awaiting_replacement();
-            let send = |retired: Connection| async move { retired.send(request).await.ok() };
+            let send = |retired: Arc<LiveConnection>| async move {
+                match retired.connection.send(request).await {
+                    Ok(value) => Some(value),
+                    // A server with replicas renews nothing until a client has proven that it is still the primary.
+                    Err(error) => self.pass_gate(&retired, request, error).await.ok(),
+                }
+            };
             copies.extend(retired.into_iter().map(|retired| send(retired).boxed()));
             let fall_back = async {
                 let is_fallback =
