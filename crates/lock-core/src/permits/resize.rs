@@ -29,7 +29,7 @@ impl<B: WaitingBackend> Permits<B> {
     /// - If you lower the count, a waiting [`acquire_many`](Self::acquire_many) starts over at the back of the queue.
     /// - If you lower the count, the waiters of other processes can overtake those of this one. If you raise it, the
     ///   oldest waiters keep their positions, but only for the permits that they could already use.
-    /// - Waiters need about two round trips to get one of the added permits, and start over at the next change.
+    /// - If the count changes faster than the servers respond, the added permits can stay unused for a few seconds.
     ///
     /// # Examples
     ///

@@ -22,8 +22,8 @@
 //!   same key.
 //!
 //! The waiters of a [`Group`] can move to the list of another key. They all move in one step, and keep their positions.
-//! The oldest of them can also stay in one earlier list, so that its contender keeps its position on the servers. Such
-//! a waiter takes the first offer from either list, and then leaves both.
+//! The oldest of them can also stay in up to two earlier lists, so that those contenders keep their positions on the
+//! servers. Such a waiter takes the first offer from any of its lists, and then leaves all of them.
 //!
 //! A contender whose list is empty may still have a claim or a guard, so it counts as a [cleanup](Cleanups) until it is
 //! dropped or gets another waiter.
@@ -39,7 +39,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::{runtime::Handle, sync::Notify, time};
@@ -61,6 +61,10 @@ const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How many waiters are woken when an offer becomes open to all.
 const MAX_WOKEN: usize = 256;
+
+/// How long the waiters of a [`Group`] stay in a second earlier list before a newer one can replace it. This is enough
+/// for its contender to acquire a free key from a slow server.
+const MIN_STAY: Duration = Duration::from_secs(5);
 
 /// One wait list for each key that has waiters.
 ///
@@ -99,8 +103,8 @@ pub(crate) struct Group(Mutex<GroupKeys>);
 struct GroupKeys {
     /// The key of the waiters, if they have moved.
     current: Option<Key>,
-    /// The key of the list in which some of them have stayed too.
-    earlier: Option<Key>,
+    /// The keys of the lists in which some of them have stayed too, oldest first, and since when.
+    earlier: Vec<(Key, Instant)>,
 }
 
 #[derive(Debug)]
@@ -243,7 +247,7 @@ impl LocalWaiters {
 
     /// Moves the waiters of `group` from one list to another. If that list is new, the caller must run its contender.
     ///
-    /// `may_stay` returns how many of them may also stay in a list. They stay in the oldest list that allows it.
+    /// `may_stay` returns how many of them may also stay in a list.
     pub(crate) fn move_group(
         self: &Arc<Self>,
         group: &Arc<Group>,
@@ -259,18 +263,23 @@ impl LocalWaiters {
         }
         let is_member = |waiter: &Waiter| waiter.group.as_ref().is_some_and(|own| Arc::ptr_eq(own, group));
         let mut moved: BTreeMap<u64, Arc<Waiter>> = BTreeMap::new();
-        for key in keys.earlier.take().iter().chain([from]) {
-            let Some(old) = lists.get_mut(key) else { continue };
+        for (key, since) in mem::take(&mut keys.earlier).into_iter().chain([(from.clone(), Instant::now())]) {
+            let Some(old) = lists.get_mut(&key) else { continue };
             let mut members: BTreeMap<u64, Arc<Waiter>>;
             (members, old.waiters) =
                 mem::take(&mut old.waiters).into_iter().partition(|(_, waiter)| is_member(waiter));
-            let staying = if keys.earlier.is_none() { may_stay(key).min(members.len()) } else { 0 };
-            if staying > 0 {
-                old.waiters
-                    .extend(members.iter().take(staying).map(|(at, waiter)| (*at, Arc::clone(waiter))));
-                keys.earlier = Some(key.clone());
+            let staying = match keys.earlier.len() {
+                // The oldest list has the best position on the servers.
+                0 => may_stay(&key),
+                // If its keys stay held, the waiters depend on a newer list that lasts for long enough.
+                1 if since.elapsed() < MIN_STAY => may_stay(&key),
+                _ => 0,
+            };
+            old.waiters.extend(members.iter().take(staying).map(|(at, waiter)| (*at, Arc::clone(waiter))));
+            self.report_departure(&key, old);
+            if staying > 0 && !members.is_empty() {
+                keys.earlier.push((key, since));
             }
-            self.report_departure(key, old);
             moved.append(&mut members);
         }
         drop(keys);
@@ -348,8 +357,8 @@ impl Registration<'_> {
 
     /// Returns the keys of all lists that the waiter may be in.
     fn keys(&self) -> impl Iterator<Item = Cow<'_, Key>> {
-        let earlier = self.waiter.group.as_ref().and_then(|group| group.0.lock().earlier.clone());
-        earlier.map(Cow::Owned).into_iter().chain([self.key()])
+        let earlier = self.waiter.group.as_ref().map(|group| group.0.lock().earlier.clone());
+        earlier.into_iter().flatten().map(|(key, _)| Cow::Owned(key)).chain([self.key()])
     }
 
     /// Adds the waiter to the list, unless it is already there. Returns the contender if the list is new.

@@ -59,21 +59,27 @@ pub(super) async fn a_backlog_follows_the_count_and_keeps_its_order(fx: &AnyFixt
 /// A waiter keeps its position for the permits that it could use throughout. It would otherwise starve if the count
 /// changed more often than the queue is served.
 pub(super) async fn raising_the_count_keeps_a_waiter_ahead_of_other_clients(fx: &AnyFixture) {
-    let name = fresh_key();
-    let mut held: Vec<Permit> = take_all(&client(fx).await, &name, 4).await;
-    held.sort_by_key(Permit::slot);
-    let (spy, other) = (Spy::new(client(fx).await), Spy::new(client(fx).await));
-    let permits = spy.permits(&name, 1);
-    let first = spy.enqueue_for(permits.clone()).await;
-    let later = other.enqueue(&name, 1).await;
-    for count in [2, 4, 3] {
-        spy.set_count(&permits, count).await;
+    // Permit 0 tests the position with the original count, and permit 1 the position after the first change.
+    for slot in 0..2 {
+        let name = fresh_key();
+        let mut held: Vec<Permit> = take_all(&client(fx).await, &name, 4).await;
+        held.sort_by_key(Permit::slot);
+        let (spy, other) = (Spy::new(client(fx).await), Spy::new(client(fx).await));
+        let permits = spy.permits(&name, 1);
+        let first = spy.enqueue_for(permits.clone()).await;
+        if slot == 1 {
+            spy.set_count(&permits, 2).await;
+        }
+        let later = other.enqueue(&name, slot + 1).await;
+        for count in [4, 3] {
+            spy.set_count(&permits, count).await;
+        }
+        // If the later waiter got this permit, it would keep it.
+        release(held.remove(slot)).await;
+        release(granted(first).await).await;
+        release(granted(later).await).await;
+        join_all(held.into_iter().map(release)).await;
     }
-    // If the later waiter got this permit, it would keep it.
-    release(held.remove(0)).await;
-    release(granted(first).await).await;
-    release(granted(later).await).await;
-    join_all(held.into_iter().map(release)).await;
 }
 
 /// `acquire_many` waits during a pause without blocking other clients, and fails if the count becomes too small for it.

@@ -1,6 +1,6 @@
 //! A wrapper that observes how a locker acquires permits, so that properties don't depend on stored formats.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use lock_core::{
     AnyLocker, Error, ErrorKind, Key, LockGuard, Locker, Permit, Permits, Result,
@@ -26,6 +26,7 @@ impl Spy {
         Self(Locker::new(SpyBackend {
             inner,
             queued: Notify::new(),
+            queued_counts: Mutex::default(),
             barrier: Mutex::default(),
             counts: Mutex::default(),
             pause: RwLock::new(()),
@@ -83,11 +84,13 @@ impl Spy {
         waiter
     }
 
-    /// Changes the count of a semaphore that has a waiter, and returns once the queue has confirmed a ticket.
+    /// Gives a semaphore that has a waiter a count that it hasn't had yet, and waits for a ticket with that count.
     pub(super) async fn set_count(&self, permits: &Permits<SpyBackend>, count: usize) {
-        let queued = self.0.backend().queued.notified();
         permits.set_count(count).expect("the count is valid");
-        within("queueing with the new count", 2 * SOON.get(), queued).await;
+        eventually("a ticket with the new count", 2 * SOON.get(), || async {
+            if self.0.backend().queued_counts.lock().contains(&count) { Ok(()) } else { Err("none") }
+        })
+        .await;
     }
 
     /// Makes the next attempt to lock a permit wait at `barrier` first.
@@ -100,6 +103,8 @@ pub(super) struct SpyBackend {
     inner: AnyLocker,
     /// Notified when the server has confirmed a ticket that is waiting.
     queued: Notify,
+    /// The numbers of permits with which those tickets were queued.
+    queued_counts: Mutex<HashSet<usize>>,
     barrier: Mutex<Option<Arc<Barrier>>>,
     counts: Mutex<Counts>,
     pause: RwLock<()>,
@@ -184,13 +189,14 @@ impl PermitQueue for SpyBackend {
     }
 
     fn waiter<'a>(&'a self, semaphore: &'a Semaphore) -> Box<dyn PermitWaiter + 'a> {
-        Box::new(SpyWaiter { inner: self.queue().waiter(semaphore), queued: &self.queued })
+        Box::new(SpyWaiter { inner: self.queue().waiter(semaphore), spy: self, count: semaphore.count() })
     }
 }
 
 struct SpyWaiter<'a> {
     inner: Box<dyn PermitWaiter + 'a>,
-    queued: &'a Notify,
+    spy: &'a SpyBackend,
+    count: usize,
 }
 
 impl PermitWaiter for SpyWaiter<'_> {
@@ -198,7 +204,8 @@ impl PermitWaiter for SpyWaiter<'_> {
         Box::pin(async move {
             let offers: Vec<PermitOffer> = self.inner.update(tickets).await?;
             if tickets.iter().any(Ticket::is_active) {
-                self.queued.notify_waiters();
+                self.spy.queued_counts.lock().insert(self.count);
+                self.spy.queued.notify_waiters();
             }
             Ok(offers)
         })
