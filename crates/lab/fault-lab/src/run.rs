@@ -16,7 +16,7 @@ use crate::{
     expected::Expected,
     injected_bugs::{BUG_CASES, BugCase},
     lab::{Lab, ServerSetup, Servers, Ticker},
-    scenarios::{self, Scenario},
+    scenarios::{self, Scenario, WorkloadKind},
     store::{self, Store},
 };
 
@@ -137,20 +137,23 @@ fn verdict_for(expected: Expected, report: &Report, has_failed: bool) -> Verdict
     }
 }
 
-/// Runs `scenarios` on `workers` threads, and calls `on_done` as each one finishes.
+/// Runs `scenarios` on `workers` threads, and calls `on_done` as each one finishes. Those of a busy locker come last,
+/// and run one at a time.
 pub(crate) fn all(
     scenarios: &[Scenario],
     workers: usize,
     seed: u64,
     on_done: impl Fn(&Outcome) + Sync,
 ) -> Result<Vec<Outcome>> {
-    let order = batch_by_servers(scenarios);
-    let next = AtomicUsize::new(0);
+    // A busy locker and its servers can use more than a core, and only recover in time if they get it.
+    let (busy, others): (Vec<_>, Vec<_>) = batch_by_servers(scenarios)
+        .into_iter()
+        .partition(|batch| batch.iter().any(|index| scenarios[*index].spec.workload == WorkloadKind::Busy));
     let outcomes = Mutex::new(Vec::new());
-    let worker = || -> Result<()> {
+    let worker = |batches: &[Vec<usize>], next: &AtomicUsize| -> Result<()> {
         let mut worker = Worker::default();
         let store = Store::start(true)?;
-        while let Some(batch) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
             for index in batch {
                 let outcome = worker.run(&store, &scenarios[*index], seed)?;
                 on_done(&outcome);
@@ -159,10 +162,13 @@ pub(crate) fn all(
         }
         Ok(())
     };
-    thread::scope(|scope| {
-        let workers: Vec<_> = (0..workers).map(|_| scope.spawn(worker)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker panicked"))
-    })?;
+    for (batches, workers) in [(others, workers), (busy, 1)] {
+        let next = AtomicUsize::new(0);
+        thread::scope(|scope| {
+            let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| worker(&batches, &next))).collect();
+            workers.into_iter().try_for_each(|worker| worker.join().expect("a worker panicked"))
+        })?;
+    }
     let mut outcomes = outcomes.into_inner();
     outcomes.sort_by_key(|(index, _)| *index);
     Ok(outcomes.into_iter().map(|(_, outcome)| outcome).collect())

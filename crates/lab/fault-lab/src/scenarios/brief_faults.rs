@@ -21,7 +21,7 @@ const SERVERS: &[Backend] = &[Setnx, Redlock, Etcd, Zk, Postgres, Mysql, Kube, S
 const DATABASES: &[Backend] = &[Postgres, Mysql];
 
 pub(super) const FAULTS: &[FaultSpec] = &[
-    FaultSpec::custom(84, "busy locker: a stall", SERVERS, stall).busy().quick(&[Postgres]),
+    FaultSpec::custom(84, "busy locker: a stall", SERVERS, stall).busy(),
     FaultSpec::custom(85, "busy locker: refused connections", SERVERS, refused_connections).busy(),
     FaultSpec::custom(
         86,
@@ -29,8 +29,7 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         &[Setnx, Redlock, Etcd, Zk, Postgres, Mysql, Kube],
         revoked_permission,
     )
-    .busy()
-    .quick(&[Postgres]),
+    .busy(),
     FaultSpec::custom(
         87,
         "busy locker: a rejected login",
@@ -46,7 +45,7 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         full_server,
     )
     .busy(),
-    FaultSpec::custom(90, "busy locker: a blocked row", DATABASES, blocked_row).busy().quick(&[Postgres]),
+    FaultSpec::custom(90, "busy locker: a blocked row", DATABASES, blocked_row).busy(),
     FaultSpec::custom(91, "busy locker: a backup's table lock", DATABASES, table_lock).busy(),
 ];
 
