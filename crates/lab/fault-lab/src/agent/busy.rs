@@ -20,6 +20,9 @@ use crate::event::{EventKind, now};
 /// The key that another client must hold while the workload runs.
 pub(crate) const HELD_KEY: &str = "reports";
 
+/// How long the workload keeps acquiring locks when it starts.
+const MAX_START: Duration = Duration::from_secs(2);
+
 /// The locks that the workload never releases.
 pub(super) struct KeptLocks {
     guards: Vec<LockGuard>,
@@ -27,6 +30,10 @@ pub(super) struct KeptLocks {
 }
 
 impl KeptLocks {
+    pub(super) fn count(&self) -> u64 {
+        self.guards.len() as u64
+    }
+
     /// Counts the locks that were lost, including that of the election.
     pub(super) fn count_lost(&self) -> u64 {
         let lost = self.guards.iter().filter(|guard| !guard.is_held()).count() as u64;
@@ -34,13 +41,18 @@ impl KeptLocks {
     }
 }
 
-/// Acquires `locks` locks, and starts the election and the calls.
+/// Acquires up to `locks` locks, and starts the election and the calls.
+///
+/// A machine that acquires fewer locks within [`MAX_START`] also makes proportionally fewer calls. The full workload
+/// would saturate it, and then no client could work off the backlog of a fault.
 pub(super) async fn start(agent: &Arc<Agent>, locks: usize, calls_per_second: u32) -> Result<KeptLocks> {
     let lock = |number: usize| async move { agent.locker.lock(&format!("devices/{number}")).await };
-    let guards = stream::iter(0..locks).map(lock).buffer_unordered(64).try_collect().await?;
+    let numbers = stream::iter(0..locks).take_until(time::sleep(MAX_START));
+    let guards: Vec<LockGuard> = numbers.map(lock).buffer_unordered(64).try_collect().await?;
+    let interval = (Duration::from_secs(1) / calls_per_second).mul_f64(locks as f64 / guards.len() as f64);
     let terms = Arc::<AtomicU64>::default();
     tokio::spawn(lead(agent.locker.clone(), Arc::clone(&terms)));
-    tokio::spawn(make_calls(Arc::clone(agent), Duration::from_secs(1) / calls_per_second));
+    tokio::spawn(make_calls(Arc::clone(agent), interval));
     Ok(KeptLocks { guards, terms })
 }
 

@@ -146,8 +146,8 @@ impl Agent {
             }
             Command::StartBusy { locks, calls_per_second } => {
                 let locks = busy::start(self, locks, calls_per_second).await;
-                *self.busy_locks.lock() = Some(locks.map_err(|error| error_parts(&error))?);
-                Ok(Response::Done)
+                let locks = locks.map_err(|error| error_parts(&error))?;
+                Ok(Response::Count(self.busy_locks.lock().insert(locks).count()))
             }
             Command::CountLost => Ok(self
                 .busy_locks
