@@ -103,6 +103,8 @@ impl Testbed<'_> {
             thread::sleep(TTL);
             Agent::start(&agent_config)
         })?;
+        // why: on etcd, a holder opens its watch shortly after the acquire, and that request is not a renewal.
+        thread::sleep(Duration::from_secs(1));
         let before = self.servers.requests(false)?;
         // Together with the warm-up, this lasts one TTL. That covers whole renewal periods, and a lease that isn't
         // renewed expires.
