@@ -35,11 +35,15 @@ local function enqueue(lock, held, queue, counter, waiter)
     redis.call('ZREM', queue, waiter.other_member)
   end
   local min_queue_ttl = math.max(3 * tonumber(waiter.ttl), 4 * RESERVATION)
+  local now, marked_until = math.ceil(waiter.now / 1000), mark_expiry(counter.marks, 'q')
+  local must_mark = marked_until < now + min_queue_ttl
+  local expiry = must_mark and now + 2 * min_queue_ttl or marked_until
+  -- The queue must not outlive the mark, or the fast path would overtake its waiters after an outage.
   if redis.call('PTTL', queue) < min_queue_ttl then
-    redis.call('PEXPIRE', queue, 2 * min_queue_ttl)
+    redis.call('PEXPIRE', queue, math.min(expiry - now, 2 * min_queue_ttl))
   end
-  if mark_expiry(counter.marks, 'q') < waiter.now / 1000 + min_queue_ttl then
-    counter.marks = with_mark(counter.marks, 'q', waiter.now / 1000 + 2 * min_queue_ttl)
+  if must_mark then
+    counter.marks = with_mark(counter.marks, 'q', expiry)
     redis.call('SET', counter.key, string.format('%.0f', counter.last) .. counter.marks)
   end
 end

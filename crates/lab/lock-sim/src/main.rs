@@ -102,10 +102,12 @@ impl Arguments {
 }
 
 /// Seeds that have failed because of a bug in a lock or in a check. A search runs those for its backends first.
-const REGRESSION_SEEDS: [(Lock, u64); 14] = [
+const REGRESSION_SEEDS: [(Lock, u64); 16] = [
     (Lock::Setnx, 1_000_921),
     (Lock::Setnx, 1_018_131),
     (Lock::SetnxPermits, 1_798_652_904_155),
+    (Lock::SetnxFailover, 1_799_546_874_037),
+    (Lock::SetnxFailover, 1_799_546_874_041),
     (Lock::Redlock, 139),
     (Lock::Redlock, 292),
     (Lock::Redlock, 1058),
