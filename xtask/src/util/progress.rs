@@ -9,8 +9,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use duct::{Expression, Handle, cmd};
+use duct::{Expression, Handle};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use rustix::process::Signal;
+use test_cluster::process;
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -73,7 +75,7 @@ impl Progress {
                 self.bar.set_message(newest_line(log)?);
             }
             if last_output_at.elapsed() > timeout {
-                running.kill("-KILL");
+                running.kill(Signal::KILL);
                 bail!(
                     "{}: printed nothing for {}, so it was killed; its last line was: {}",
                     self.label,
@@ -96,18 +98,11 @@ pub(crate) fn step(label: impl Into<String>, command: &Expression, log: &Path) -
 }
 
 /// Sends `signal` to process `pid` and its descendants. Parents come first, so that they can't start more children.
-fn kill_tree(pid: u32, signal: &str) {
-    let children = cmd!("ps", "-A", "-o", "pid=,ppid=").stderr_null().unchecked().read().unwrap_or_default();
+fn kill_tree(pid: u32, signal: Signal) {
+    let children: Vec<u32> = process::children(pid);
     // This fails if the process has already exited.
-    let _ = cmd!("kill", signal, pid.to_string()).stderr_null().unchecked().run();
-    for line in children.lines() {
-        let mut numbers = line.split_whitespace().filter_map(|number| number.parse::<u32>().ok());
-        if let (Some(child), Some(parent)) = (numbers.next(), numbers.next())
-            && parent == pid
-        {
-            kill_tree(child, signal);
-        }
-    }
+    let _ = process::signal(pid, signal);
+    children.into_iter().for_each(|child| kill_tree(child, signal));
 }
 
 /// A running command. Dropping it terminates the command and its descendants.
@@ -118,7 +113,7 @@ impl Running {
         matches!(self.0.try_wait(), Ok(None))
     }
 
-    fn kill(&self, signal: &str) {
+    fn kill(&self, signal: Signal) {
         if self.is_alive() {
             self.0.pids().into_iter().for_each(|pid| kill_tree(pid, signal));
             let _ = self.0.wait();
@@ -129,7 +124,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         // SIGTERM gives debootstrap a chance to remove its mounts.
-        self.kill("-TERM");
+        self.kill(Signal::TERM);
     }
 }
 
@@ -195,7 +190,9 @@ pub(crate) fn format_duration(elapsed: Duration) -> String {
 mod tests {
     use std::time::Duration;
 
+    use anyhow::ensure;
     use duct::cmd;
+    use test_cluster::{eventually, process::is_running, scaled};
 
     use super::{Progress, newest_line, start, tail};
 
@@ -223,8 +220,11 @@ mod tests {
         progress.finish(false);
         let child = tail(&log);
         assert!(error.contains("a test: printed nothing") && error.contains(&child), "{error}");
-        let state = cmd!("ps", "-o", "stat=", "-p", &child).unchecked().read().unwrap();
-        assert!(state.is_empty() || state.starts_with('Z'), "{child} is still running: {state}");
+        eventually("the child to exit", scaled(Duration::from_secs(10)), || {
+            ensure!(!is_running(child.parse()?), "process {child} is still running");
+            Ok(())
+        })
+        .unwrap();
     }
 
     #[test]

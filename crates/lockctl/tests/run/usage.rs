@@ -270,7 +270,7 @@ fn password_is_not_visible_in_the_process_list() -> Result<()> {
     let file = fixture.dir.path().join("password");
     fs::write(&file, "s3cr/et@\n")?;
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600))?;
-    let script = r#"ps axwwe >"$DIR/processes"; env >>"$DIR/processes""#;
+    let script = r#"{ cat -v /proc/[0-9]*/cmdline /proc/[0-9]*/environ; env; } >"$DIR/processes" 2>&1"#;
     let args = [
         "run",
         "-v",

@@ -55,6 +55,7 @@ struct FixtureKind {
 
 // Not generic, so that it is compiled with this crate, and not with each backend's test.
 fn run_all(kind: FixtureKind) -> ExitCode {
+    test_cluster::process::raise_file_limit();
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(kind.concurrency);
     for filters in arguments.filter.iter_mut().chain(&mut arguments.skip) {

@@ -10,6 +10,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::process::raise_file_limit;
+
 /// This is below the ephemeral port ranges of Linux and macOS. A killed server must restart on the same port, and any
 /// outgoing connection could take an ephemeral port while the server is down.
 const RANGE: Range<u16> = 15_000..22_500;
@@ -41,6 +43,7 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
 
 /// Returns a port that this process hasn't used recently. Nothing listens on it, or on its cluster bus port.
 pub(crate) fn free() -> Result<u16> {
+    raise_file_limit();
     for _ in 0..1000 {
         let port = rand::random_range(RANGE);
         // Reserve the port first, because probing the TCP port could stop another process's server from binding it.
@@ -59,6 +62,7 @@ pub(crate) fn free() -> Result<u16> {
 
 /// Listens on a port that the operating system chooses and that this process hasn't used recently.
 pub(crate) fn listen() -> Result<TcpListener> {
+    raise_file_limit();
     for _ in 0..1000 {
         let listener = TcpListener::bind(loopback(0))?;
         if record_use(listener.local_addr()?.port()) {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tempfile::TempDir;
 
 use crate::{Scaled, eventually};
@@ -33,6 +33,22 @@ pub const DATA_VARIABLE: &str = "TEST_SERVERS_DATA";
 
 /// Enough space for many concurrent servers. Each etcd server preallocates 64 MB for its log.
 const MIN_TMPFS_SPACE: u64 = 4 << 30;
+
+/// The largest soft limit on open files that every version of macOS accepts, even if it reports no hard limit.
+const MAX_OPEN_FILES: u64 = 10_240;
+
+/// Raises the soft limit on open files, for this process and for those that it starts later.
+///
+/// The limit is usually 1,024 on Linux and 256 on macOS, and a single test can need over a thousand connections or lock
+/// files. Starting a server or a proxy calls this function.
+pub fn raise_file_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted: u64 = maximum.unwrap_or(u64::MAX).min(MAX_OPEN_FILES);
+    if current.is_some_and(|current| current < wanted) {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+            .expect("any process may raise its soft limit up to the hard one");
+    }
+}
 
 /// Returns a directory on tmpfs, if it has enough space. Servers that sync every write respond slowly on a busy disk.
 pub fn tmpfs_dir() -> Option<&'static Path> {
@@ -108,14 +124,16 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
 }
 
 /// Returns the running child processes of `pid`.
-pub(crate) fn children(pid: u32) -> Vec<u32> {
-    let listing = if cfg!(target_os = "linux") {
-        fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()
+pub fn children(pid: u32) -> Vec<u32> {
+    let listing: String = if cfg!(target_os = "linux") {
+        // Each thread only lists the processes that it has started itself.
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        threads.flat_map(|thread| fs::read_to_string(thread.path().join("children"))).collect()
     } else {
         let output = Command::new("pgrep").args(["-P", &pid.to_string()]).output();
-        output.ok().map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
     };
-    let pids = listing.iter().flat_map(|pids| pids.split_whitespace()).flat_map(str::parse);
+    let pids = listing.split_whitespace().flat_map(str::parse);
     pids.filter(|pid| is_running(*pid)).collect()
 }
 
