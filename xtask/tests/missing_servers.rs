@@ -104,14 +104,17 @@ fn homebrew_servers_are_found_outside_path() {
     machine.script("bin/brew", "echo \"$CARGO_MANIFEST_DIR\"");
     for file in [
         "bin/pgbouncer",
+        "opt/mysql@8.4/bin/mysqld",
         "opt/openjdk/bin/java",
         "opt/openjdk@11/bin/java",
         "opt/postgresql@14/bin/postgres",
         "opt/postgresql@17/bin/postgres",
         "opt/zookeeper/libexec/lib/zookeeper-3.9.2.jar",
+        "target/tools/root/usr/lib/libgalera_smm.so",
     ] {
         machine.script(file, "");
     }
     let found = ["opt/openjdk/bin/java", "opt/postgresql@17/bin/postgres", "opt/zookeeper/libexec/lib/*"];
     assert_exits(&machine.xtask("setup zk postgres", &[]), 0, &found);
+    assert_exits(&machine.xtask("setup mysql", &[]), 0, &["opt/mysql@8.4/bin/mysqld"]);
 }

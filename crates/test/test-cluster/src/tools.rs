@@ -85,7 +85,9 @@ pub fn find(tool: &Tool) -> Result<Executable> {
     let unpacked = ["usr/bin", "usr/sbin", "bin"].map(|dir| tools_root().join(dir));
     let preferred = conda_dirs().chain(homebrew::kegs("openjdk").map(|keg| keg.join("bin")));
     let dirs = preferred.chain(env::split_paths(&on_path)).chain(unpacked).chain(postgres_dirs());
-    let found = dirs.map(|dir| dir.join(name)).find(|path| is_executable(path));
+    // Homebrew refuses to install MariaDB next to MySQL, and the tests run on either.
+    let mysql = homebrew::kegs("mysql").filter(|_| *name == MYSQLD.name).map(|keg| keg.join("bin/mysqld"));
+    let found = dirs.map(|dir| dir.join(name)).chain(mysql).find(|path| is_executable(path));
     match found {
         Some(path) => Executable::at(path),
         None => bail!(

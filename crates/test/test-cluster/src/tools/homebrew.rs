@@ -15,7 +15,7 @@ pub(crate) fn kegs(formula: &str) -> impl Iterator<Item = PathBuf> {
     let versions = installed.filter_map(|keg| {
         let version: u32 = match keg.file_name().to_str()?.strip_prefix(formula)? {
             "" => u32::MAX,
-            suffix => suffix.strip_prefix('@')?.parse().ok()?,
+            suffix => suffix.strip_prefix('@')?.split('.').next()?.parse().ok()?,
         };
         Some((version, keg.path()))
     });
