@@ -67,10 +67,13 @@ impl Connector {
     }
 
     async fn log_in(&self, credential: Option<Credential>) -> Result<Connection> {
-        // mysql_async panics if it can't perform the authentication that the server asks for.
+        // mysql_async panics if it can't respond to parsec, or if a password is too long for the server's RSA key.
         let handshake =
             AssertUnwindSafe(self.handshake(self.target.opts(credential.as_ref()))).catch_unwind();
         let conn = handshake.await.map_err(|_| Error::new(ErrorKind::Auth, UNSUPPORTED_LOGIN))??;
+        if has_unreliable_login(&conn) {
+            return Err(Error::new(ErrorKind::Auth, UNSUPPORTED_LOGIN));
+        }
         let mut connection = Connection { conn, credential, origin: None };
         let abandoned = self.abandoned.lock().clone();
         let activity = session::prepare(&mut connection, self.target.server()).await?;
@@ -108,4 +111,11 @@ impl Connector {
         self.lacks_tls.store(result.is_ok(), Relaxed);
         Ok(result.map_err(convert)?)
     }
+}
+
+/// Returns whether `conn` has logged in with MariaDB's ed25519 or parsec. mysql_async truncates their random challenge
+/// if it ends with a zero byte, so one in 256 logins would fail. It only reveals the plugin in its debug output.
+fn has_unreliable_login(conn: &Conn) -> bool {
+    let state = format!("{conn:?}");
+    state.contains("auth_plugin: Ed25519") || state.contains("auth_plugin: MariadbParsec")
 }

@@ -5,6 +5,7 @@ mod connections;
 mod failover;
 mod fence;
 mod galera;
+mod login;
 mod replication;
 mod settings;
 mod table;
