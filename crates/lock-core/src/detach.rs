@@ -108,7 +108,7 @@ impl<B: Backend> Locker<B> {
     /// If you drop the future, the lock stays detached, with the same ticket and expiry. If the request may have
     /// reached the server, the locker detaches the lock again in the background, which increases its fencing token.
     /// That has to succeed within one TTL of the start of this call, or the lock expires. [`close`](Self::close)
-    /// waits for it, but the exit of your process only waits two seconds.
+    /// waits for it, but returning from `main` only waits two seconds.
     #[doc(alias("restore_lock", "attach"))]
     pub async fn resume(&self, key: impl AsRef<str>, ticket: impl AsRef<str>) -> Result<LockGuard> {
         let key = Key::new(key.as_ref())?;

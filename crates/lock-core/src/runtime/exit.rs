@@ -2,7 +2,8 @@
 //!
 //! Dropping a guard or a future only starts a cleanup. When `main` returns, its guards and tasks are dropped just
 //! before the process exits, so their keys would stay locked for one TTL. An exit handler therefore waits for the
-//! cleanups. Waiting in a `drop` instead would block async threads, and would miss a locker in a `static`.
+//! cleanups. Waiting in a `drop` instead would block async threads, and would miss a locker in a `static`. On
+//! Windows, `process::exit` doesn't run the handler.
 //!
 //! A guard that still exists is not released, because other threads keep working under it until the process is gone.
 
