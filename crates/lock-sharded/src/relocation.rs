@@ -71,6 +71,9 @@ async fn check_for_migrations(
 ) {
     let holds = shared.holds.all();
     let clusters: BTreeSet<_> = holds.iter().filter_map(|hold| hold.cluster()).collect();
+    // This runs on the thread that renews the locks, so it must not hash every key again for each marker.
+    let mut holds_by_slot: Vec<Vec<&Arc<ShardedHold>>> = Slot::all().map(|_| Vec::new()).collect();
+    holds.iter().for_each(|hold| holds_by_slot[Slot::of(hold.key()).index()].push(hold));
     // An epoch that becomes known during a read may be newer than the markers.
     let epochs: Vec<Epoch> = Slot::all().map(|slot| shared.latest_epoch_on_clusters(slot)).collect();
     for cluster in clusters {
@@ -83,10 +86,8 @@ async fn check_for_migrations(
             Vec::new()
         });
         for (slot, marker) in markers {
-            let is_affected = |hold: &&Arc<ShardedHold>| {
-                Slot::of(hold.key()) == slot && hold.cluster().as_ref() == Some(&cluster)
-            };
-            let affected = holds.iter().filter(is_affected);
+            let in_slot = holds_by_slot[slot.index()].iter().copied();
+            let affected = in_slot.filter(|hold| hold.cluster().as_ref() == Some(&cluster));
             match marker {
                 Marker::Sealed { to, next, .. } => {
                     let affected: Vec<_> = affected.cloned().collect();
