@@ -392,7 +392,8 @@ async fn requests_succeed_after_auth_tokens_are_invalidated() -> Result<()> {
     fs::write(&key, "a key for tests, which is long enough for HS256")?;
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=600s", key.path().display());
     for etcd in [Etcd::builder().flag(token), Etcd::builder()] {
-        let etcd = etcd.password("secret").start()?;
+        // At the default cost, a busy server can take longer than the request timeout to check a password.
+        let etcd = etcd.flag("--bcrypt-cost=4").password("secret").start()?;
         let locks = EtcdLocker::connect(as_user(etcd.url(), "root")?, frequent_renewals()).await?;
         let options = ConnectOptions::new().with_user("root", "secret");
         let by_options = Target::new([etcd.url()])?.with_client_options(options);

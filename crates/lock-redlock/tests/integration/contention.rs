@@ -49,7 +49,11 @@ fn long_timeouts() -> Options {
 async fn exactly_one_concurrent_try_lock_succeeds() -> Result<()> {
     const ATTEMPTS: usize = 40;
     let cluster = Cluster::start(5)?;
-    let clients = try_join_all((0..100).map(|_| cluster.locker(long_timeouts()))).await?;
+    // The winner of a split vote gives up after half of the request timeout, so that must outlast any stall of this
+    // process. Proxies would need two threads for each of the thousand connections.
+    let options = long_ttl().with_request_timeout(Duration::from_secs(120));
+    let connect = |_| RedlockLocker::connect(cluster.servers.iter().map(Redis::url), options.clone());
+    let clients = try_join_all((0..100).map(connect)).await?;
     let mut without_winner = 0;
     for _ in 0..ATTEMPTS {
         let start = Arc::new(Barrier::new(clients.len()));

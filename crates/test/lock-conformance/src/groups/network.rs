@@ -90,8 +90,9 @@ async fn locking_works_after_idle_connections_are_dropped(fx: &AnyFixture) {
     // why: a connection counts as idle once it has been unused for one TTL
     time::sleep(TTL.get() + TTL.get() / 10).await;
     link.each(|proxy| _ = proxy.blackhole_responses());
-    // A pool may contain more dead connections, so the lock is released in the background.
-    drop(take_within(TTL.get(), &locker, &fresh_key()).await);
+    // Each attempt uses a new key, because one that times out may keep its key locked for a TTL. A pool may contain
+    // more dead connections, so the lock is released in the background.
+    drop(eventually("a lock", TTL.get(), || locker.try_lock(fresh_key())).await);
 }
 
 /// If the connections of a holder and a waiter break repeatedly, the lock stays held, and the waiter is still notified
