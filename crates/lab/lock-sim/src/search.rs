@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{locks::Lock, world::Outcome};
@@ -78,8 +78,8 @@ fn finish(run: Child) -> Result<Outcome> {
 }
 
 impl Search {
-    /// Runs `known_seeds` and then new seeds, until the time is up or `max_failures` runs have failed. Prints each
-    /// failure immediately, and returns the one with the fewest events.
+    /// Runs all `known_seeds`, and then new seeds until the time is up. Stops once `max_failures` runs have failed.
+    /// Prints each failure immediately, and returns the one with the fewest events.
     pub(crate) fn run(
         &self,
         known_seeds: &[(Lock, u64)],
@@ -90,14 +90,15 @@ impl Search {
         let style = ProgressStyle::with_template("{elapsed} of {len} s {wide_bar} {msg}")?;
         let bar = ProgressBar::new(self.time.as_secs()).with_style(style);
         let new = (self.first..).flat_map(|seed| self.locks.iter().map(move |lock| (*lock, seed)));
+        let new = new.take_while(|_| started.elapsed() < self.time);
         let mut seeds = known_seeds.iter().copied().filter(|(lock, _)| self.locks.contains(lock)).chain(new);
         let mut running = 0;
         let mut found = Vec::<Run>::new();
         // Some runs take twenty times as long as others, so start the next as soon as any has finished.
         let (sender, receiver) = mpsc::channel();
         loop {
-            while found.len() < max_failures && running < self.jobs && started.elapsed() < self.time {
-                let (lock, seed) = seeds.next().context("there are always more seeds")?;
+            while found.len() < max_failures && running < self.jobs {
+                let Some((lock, seed)) = seeds.next() else { break };
                 let run = self.command(lock, seed, None)?.spawn()?;
                 let sender = sender.clone();
                 thread::spawn(move || sender.send(finish(run).map(|outcome| Run { lock, seed, outcome })));
