@@ -10,14 +10,13 @@ use std::{
     time::Instant,
 };
 
-use anyhow::Result;
 use test_cluster::timing::{MAX_SCALE, SCALE_VARIABLE, WARNINGS_VARIABLE};
 
 pub(crate) use self::job::{Job, modified};
 use self::slowdown::Monitor;
 use crate::util::{
     libtest::{self, Failure, Tally},
-    progress::{Progress, Running, file_name, heading, last_lines, read, tail},
+    progress::{Progress, file_name, heading, last_lines, read, tail},
 };
 
 /// The slowdown from which a timeout can be blamed on the machine.
@@ -106,46 +105,26 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs all jobs. Each starts as soon as the running ones leave enough CPU for it, earlier jobs first.
-    ///
-    /// The builds that `start_builds` returns run until the end. A job that calls cargo would have to wait for them,
-    /// so they are stopped before it and restarted after it.
-    pub(crate) fn run<'j>(
-        &self,
-        jobs: &[&'j Job],
-        scale: u32,
-        start_builds: impl Fn() -> Result<Vec<Running>>,
-    ) -> Result<Vec<Outcome<'j>>> {
+    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], scale: u32) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
         let mut waiting = jobs.to_vec();
         let mut outcomes = Vec::new();
-        let mut builds: Vec<Running> = Vec::new();
-        let mut cargo_jobs: usize = 0;
         // Even a single core gets the budget of two, so that every job fits.
         let mut idle: usize = 100 * slowdown::cores().max(2);
         thread::scope(|scope| {
             while outcomes.len() < jobs.len() {
                 while let Some(index) = next_job(&waiting, idle) {
                     let job = waiting.remove(index);
-                    if job.binary.is_none() {
-                        cargo_jobs += 1;
-                        builds.clear();
-                    }
                     let sender = sender.clone();
                     idle -= job.cpu_percent;
                     let label = format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
                     scope.spawn(move || sender.send(self.run_one(job, scale, label)));
                 }
-                if cargo_jobs == 0 && builds.is_empty() {
-                    builds = start_builds()?;
-                }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
-                if outcome.job.binary.is_none() {
-                    cargo_jobs -= 1;
-                }
                 idle += outcome.job.cpu_percent;
                 outcomes.push(outcome);
             }
-            Ok(outcomes)
+            outcomes
         })
     }
 

@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use test_cluster::{peers::ETCDCTL, timing};
 
 use crate::{
-    check_all,
     conformance::{self, Report},
     runner::{Job, Outcome, Runner, slowdown},
     setup::{self, Consent, Skipped},
@@ -31,17 +30,18 @@ pub(crate) struct Args {
     /// large semaphores, MySQL, Kubernetes, S3, other lock libraries and the example shop
     #[arg(long)]
     full: bool,
+    /// With --full, add the PostgreSQL overlap test, and a second build for AWS profiles, `lockctl` on S3 and TLS for
+    /// ZooKeeper
+    #[arg(long, requires = "full")]
+    weekly: bool,
     /// Also run the tests that have already passed since they were last built
     #[arg(long)]
     again: bool,
     /// Never retry a test that timed out, even if the machine was slow. Implies --again
     #[arg(long)]
     no_retry: bool,
-    /// Use idle CPU time during the tests to compile what `check-all` needs
-    #[arg(long)]
-    prebuild: bool,
     /// Look for flaky tests: run every job ROUNDS times, next to a busy loop on each core and without retries
-    #[arg(long, value_name = "ROUNDS", conflicts_with = "prebuild")]
+    #[arg(long, value_name = "ROUNDS")]
     stress: Option<NonZero<usize>>,
     /// With --stress, run only the jobs whose labels contain this text, such as `lockctl run` (can be repeated)
     #[arg(long, value_name = "TEXT", requires = "stress")]
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     fs::create_dir_all(conformance::directory()).context("cannot create the directory for reports")?;
 
     println!("Building the tests");
-    let jobs: Vec<Job> = build(tier, &skipped)?;
+    let jobs: Vec<Job> = build(tier, args.weekly, &skipped)?;
     println!("Built in {}", format_duration(started.elapsed()));
     if let Some(rounds) = args.stress {
         skipped.print("the tests");
@@ -81,9 +81,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
     let runner = Runner::new(&logs);
-    // Any earlier, these builds would make the machine appear busy.
-    let start_builds = || if args.prebuild { check_all::prebuild(tier, &logs) } else { Ok(Vec::new()) };
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, start_builds)?;
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale);
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
@@ -111,10 +109,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 /// Builds the tests of `tier` and the tiers below it whose servers are available, and returns their jobs.
-fn build(tier: Tier, skipped: &Skipped) -> Result<Vec<Job>> {
+fn build(tier: Tier, is_weekly: bool, skipped: &Skipped) -> Result<Vec<Job>> {
     let packages: Vec<Package> = workspace::packages()?;
     let mut jobs = Vec::new();
-    for features in [Features::Common].into_iter().chain((tier >= Tier::Full).then_some(Features::All)) {
+    for features in [Features::Common].into_iter().chain(is_weekly.then_some(Features::All)) {
         let is_wanted = |package: &Package, target: &Target| {
             tiers::of(package, target, features).is_some_and(|first| first <= tier)
                 && (target.kind == ["lib"] || !skipped.servers().any(|server| target.needs(server)))
@@ -122,6 +120,7 @@ fn build(tier: Tier, skipped: &Skipped) -> Result<Vec<Job>> {
         let programs = artifacts::build_tests(&packages, features, is_wanted)?;
         jobs.extend(jobs::list(&packages, &programs, tier, features)?);
     }
+    jobs.retain(|job| is_weekly || job.label != jobs::OVERLAPS);
     jobs::schedule(&mut jobs);
     Ok(jobs)
 }

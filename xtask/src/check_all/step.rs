@@ -1,4 +1,4 @@
-//! A step of `check-all`, and the ways to start it early.
+//! A step of `check-all`.
 
 use std::{
     fmt,
@@ -8,35 +8,21 @@ use std::{
 use anyhow::{Result, ensure};
 use duct::Expression;
 
-use crate::util::{
-    libtest::Tally,
-    progress::file_name,
-    workspace::{self, Tier},
-};
+use crate::util::{libtest::Tally, progress::file_name, workspace};
 
 /// One call of cargo.
 pub(super) struct Step {
     pub(super) name: &'static str,
-    pub(super) head_start: Option<HeadStart>,
-    /// The first tier during which `test-all --prebuild` compiles for this step. That must not replace a program that
-    /// the tests run, such as `lockctl`.
-    pub(super) prebuilt_from: Option<Tier>,
+    /// The earlier step during which this one already runs in the background.
+    pub(super) starts_with: Option<&'static str>,
+    is_low_priority: bool,
     variable: Option<(&'static str, &'static str)>,
-    pub(super) arguments: Vec<String>,
-}
-
-/// The part of a step that runs in the background while earlier steps wait for servers and leases.
-pub(super) enum HeadStart {
-    /// The whole step, which starts together with the step of this name. It must not compile much.
-    StepWith(&'static str),
-    /// Its build, which starts together with the step of this name, at the lowest priority. It must not use
-    /// `target/debug`, because cargo locks that directory and the earlier steps would have to wait.
-    BuildWith(&'static str),
+    arguments: Vec<String>,
 }
 
 impl Step {
     pub(super) fn new(name: &'static str, arguments: &str) -> Self {
-        Self { name, head_start: None, prebuilt_from: None, variable: None, arguments: split(arguments) }
+        Self { name, starts_with: None, is_low_priority: false, variable: None, arguments: split(arguments) }
     }
 
     pub(super) fn with_env(mut self, variable: &'static str, value: &'static str) -> Self {
@@ -49,33 +35,15 @@ impl Step {
         self
     }
 
-    pub(super) fn with_head_start(mut self, head_start: HeadStart) -> Self {
-        self.head_start = Some(head_start);
+    pub(super) fn starting_with(mut self, earlier: &'static str) -> Self {
+        self.starts_with = Some(earlier);
         self
     }
 
-    pub(super) fn prebuilt_from(mut self, tier: Tier) -> Self {
-        self.prebuilt_from = Some(tier);
+    /// Makes the step use only idle CPU time. It must not build in `target/debug`, because cargo locks that directory.
+    pub(super) fn when_idle(mut self) -> Self {
+        self.is_low_priority = true;
         self
-    }
-
-    /// Returns the command of this step's head start, if it starts together with the `current` step.
-    pub(super) fn head_start_at(&self, current: &Step) -> Option<Expression> {
-        match self.head_start.as_ref()? {
-            HeadStart::StepWith(name) => {
-                (*name == current.name).then(|| self.command(workspace::cargo(&self.arguments)))
-            }
-            HeadStart::BuildWith(name) => (*name == current.name).then(|| self.idle_build()),
-        }
-    }
-
-    /// Returns the step's command with the lowest priority. If it is `cargo test`, it only builds the tests.
-    pub(super) fn idle_build(&self) -> Expression {
-        let mut arguments = self.arguments.clone();
-        if arguments[0] == "test" {
-            arguments.insert(1, "--no-run".to_owned());
-        }
-        self.command(workspace::cargo_when_idle(&arguments))
     }
 
     /// Fails if a `cargo test` step ran no test, or not all that it lists after `--`. Cargo itself accepts both.
@@ -100,17 +68,14 @@ impl Step {
         logs.join(file_name(self.name) + ".log")
     }
 
-    /// Adds the step's environment to a call of `cargo`.
-    pub(super) fn command(&self, cargo: Expression) -> Expression {
+    pub(super) fn command(&self) -> Expression {
+        let cargo = if self.is_low_priority {
+            workspace::cargo_when_idle(&self.arguments)
+        } else {
+            workspace::cargo(&self.arguments)
+        };
         // why: an error already lists its causes, and a backtrace would push it out of the lines that are shown
-        let mut command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
-        if self.arguments[0] == "doc" {
-            // `cargo clippy -- -D warnings` sets these variables. With the same values, rustdoc reuses the metadata
-            // that clippy wrote for our crates. Otherwise cargo would check them all again.
-            command = command
-                .env("RUSTC_WORKSPACE_WRAPPER", workspace::clippy_driver())
-                .env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
-        }
+        let command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
         match self.variable {
             Some((name, value)) => command.env(name, value),
             None => command,

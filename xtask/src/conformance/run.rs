@@ -41,7 +41,7 @@ const VARIANTS: [(&str, &str, &str, Tier); 16] = [
     ("lock-sharded", SECONDARY, "redis-files", Tier::Full),
     ("lock-sharded", SECONDARY, "sharded-redis", Tier::Full),
     ("lock-sharded", SECONDARY, "redis-sharded", Tier::Full),
-    ("lock-sharded", SHARDS, "etcd", Tier::Full),
+    ("lock-sharded", SHARDS, "etcd", Tier::Weekly),
     ("lock-sharded", SHARDS, "redlock", Tier::Weekly),
     ("lock-sharded", SHARDS, "zk", Tier::Weekly),
 ];

@@ -23,11 +23,10 @@ const THREADS: &str = "4";
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a later one if they don't fit. `/usr/bin/time` does not count
 /// the servers; measure with `perf stat -e task-clock`.
-const SLOWEST_JOBS: [(&str, usize); 28] = [
+const SLOWEST_JOBS: [(&str, usize); 27] = [
     (OVERLAPS, 200),
     ("lock-setnx conformance (failover)", 15),
     ("lock-sharded moves", 140),
-    ("lock-sharded conformance (etcd)", 110),
     ("shop sales", 140),
     ("fault-lab mixed_", 80),
     ("fault-lab mixed", 100),
@@ -58,7 +57,7 @@ const SLOWEST_JOBS: [(&str, usize); 28] = [
 const DEFAULT_CPU_PERCENT: usize = 30;
 
 /// The job for a test that keeps dozens of processes busy. Tests that run concurrently with it time out.
-const OVERLAPS: &str = "lock-postgres overlaps";
+pub(super) const OVERLAPS: &str = "lock-postgres overlaps";
 
 /// Marks the label of the job for a binary's `#[ignore]` tests, which spend most of their time waiting.
 const SLOW_SUFFIX: &str = " (slow)";

@@ -44,8 +44,7 @@ pub(super) fn run(
         |job: &Job, round: usize| Job { label: format!("{}, round {round}", job.label), ..job.clone() };
     let copies: Vec<Job> =
         (1..=rounds.get()).flat_map(|round| jobs.iter().map(move |job| in_round(job, round))).collect();
-    let outcomes: Vec<Outcome<'_>> =
-        Runner::new(logs).run(&copies.iter().collect::<Vec<_>>(), scale, || Ok(Vec::new()))?;
+    let outcomes: Vec<Outcome<'_>> = Runner::new(logs).run(&copies.iter().collect::<Vec<_>>(), scale);
     outcomes.iter().for_each(Outcome::print_failures);
 
     heading("Summary");

@@ -20,11 +20,11 @@ pub(super) fn of(package: &Package, target: &Target, features: Features) -> Opti
     let (tier, needed): (Tier, Features) = match (name, target.name.as_str()) {
         // `check-all` has separate steps for these.
         (_, "loom" | "docker") => return None,
-        // It also runs the lab's ordinary tests. The others inject faults, which only works on Linux.
+        // `check-all --weekly` runs the lab's ordinary tests. The others inject faults, which only works on Linux.
         _ if package.is_in_lab() && (target.test || !cfg!(target_os = "linux")) => return None,
-        ("lock-zk", "integration") | ("lock-object", "integration_s3") | ("lockctl", "s3") => {
-            (Tier::Full, Features::All)
-        }
+        ("lockctl", "s3") => (Tier::Full, Features::All),
+        // These run in both builds, because the additional features change how their clients connect.
+        ("lock-zk", "integration") | ("lock-object", "integration_s3") => (Tier::Full, features),
         ("lock-redlock" | "lock-setnx", "integration") => (Tier::Fast, Features::Common),
         // These don't set `test = false`, so that `cargo test --package` runs them.
         (_, "integration" | "observed" | "shop") => (Tier::Full, Features::Common),

@@ -146,11 +146,6 @@ pub(crate) fn cargo_when_idle(arguments: &[String]) -> Expression {
     without_package_variables(cmd("nice", prefix.iter().chain(arguments))).dir(root())
 }
 
-/// Returns the compiler that `cargo clippy` uses for our crates.
-pub(crate) fn clippy_driver() -> PathBuf {
-    Path::new(&cargo_program()).with_file_name("clippy-driver").with_extension(env::consts::EXE_EXTENSION)
-}
-
 fn cargo_program() -> String {
     env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
 }

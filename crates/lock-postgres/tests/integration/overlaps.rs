@@ -48,7 +48,7 @@ const FENCED: &str = "lock-postgres with lock_fence";
 const WRITER_ENV: &str = "LOCK_TEST_WRITER";
 
 #[test]
-#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+#[ignore = "slow; `cargo xtask test-all --full --weekly` runs it"]
 fn writes_never_overlap_under_the_fence() -> Result<()> {
     if let Some((kind, url)) = env::var(WRITER_ENV).ok().as_deref().and_then(|value| value.split_once('@')) {
         let runtime = Runtime::new()?;

@@ -55,7 +55,7 @@ async fn start_tls_proxy(config: ServerConfig, server: SocketAddr) -> Result<Soc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+#[ignore = "slow; `cargo xtask test-all --full --weekly` runs it"]
 async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
     let authority = test_certs::authority("ca")?;
@@ -89,7 +89,7 @@ async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+#[ignore = "slow; `cargo xtask test-all --full --weekly` runs it"]
 async fn a_holder_keeps_its_lock_while_certificate_files_are_replaced() -> Result<()> {
     log::capture();
     let zookeeper = ZooKeeper::start()?;
